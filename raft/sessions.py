@@ -19,7 +19,8 @@ and the client reissues the write. When our own time jumps (a shard arrives from
 the group was down), no entry expires for another `ttl_ms` (`SessionClock`), so the jump loses no session.
 
 A client without an issue time has only the entry's lifetime to rely on. A step of up to half of `ttl_ms` cannot
-be told from an idle period, so it does not count as a jump, and shortens that lifetime by its length.
+be told from an idle period, so it does not count as a jump. But our time only ever steps up to a wall time. So
+an entry is never dated before the wall time of its write, and such a step takes nothing from its lifetime.
 
 A write's number must be less than `MAX_SEQ_WINDOW` above the low-water mark. A higher one is rejected until the
 mark has risen. Each change rewrites the whole entry, so this limit keeps it small whatever the client does.
@@ -164,6 +165,8 @@ class SessionClock:
     ttl_ms: int
     now_ms: int = 0
     keep_until_ms: int = 0  # After a jump of the time, no entry expires before this.
+    # The wall time of the writes that are being applied, or 0. It is set for each, and so need not be stored.
+    wall_ms: int = 0
 
     def advance(self, to_ms: int) -> None:
         """Set the time to `to_ms`, unless it is already later."""
@@ -179,9 +182,10 @@ class SessionClock:
         """Return the time of last use for an entry that changes now. `client_ms` is the latest time that its
         client has seen.
         """
-        if client_ms > self.now_ms + MAX_AHEAD_MS:
-            return self.now_ms
-        return max(self.now_ms, client_ms)
+        latest_ms = self.now_ms + MAX_AHEAD_MS
+        if client_ms > latest_ms:
+            client_ms = 0
+        return max(self.now_ms, client_ms, self.wall_ms if self.wall_ms <= latest_ms else 0)
 
     def may_begin(self, issued_ms: int) -> bool:
         """Return whether an unrecorded write was certainly never executed (see the module docstring)."""

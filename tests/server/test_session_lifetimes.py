@@ -143,28 +143,33 @@ async def test_sessions_expire_in_a_shard_that_keeps_moving(world):
 
 
 @pytest.mark.parametrize(
-    ("step_minutes", "waited_minutes", "has_issue_time", "applied"),
+    ("level", "step_minutes", "waited_minutes", "has_issue_time", "applied"),
     [
-        (0, 59, False, 1),
-        (0, 61, False, 2),
-        (30, 29, False, 1),
-        (30, 31, False, 2),
-        (31, 59, False, 1),
-        (30, 31, True, 1),
+        (14, 0, 59, False, 1),
+        (14, 0, 61, False, 2),
+        (14, 30, 59, False, 1),
+        (14, 30, 61, False, 2),
+        (14, 31, 59, False, 1),
+        (13, 30, 29, False, 1),
+        (13, 30, 31, False, 2),
+        (13, 31, 59, False, 1),
+        (13, 30, 31, True, 1),
     ],
 )
-def test_a_step_of_up_to_half_an_hour_shortens_the_hour_of_a_write_without_an_issue_time(
-    step_minutes, waited_minutes, has_issue_time, applied
+def test_a_step_up_to_the_wall_time_shortens_the_hour_of_a_write_only_below_level_14(
+    level, step_minutes, waited_minutes, has_issue_time, applied
 ):
     async def scenario():
         group = OneGroup()
         machine, began_ms = group.machine, NOW_MS + 1000
 
         def log(command, at_ms):
-            data = STAMP.pack(at_ms, at_ms) + command
+            data = STAMP.pack(at_ms, max(at_ms, began_ms + step_minutes * MINUTE_MS)) + command
             machine.apply([Entry(machine.applied.index + 1, 1, EntryKind.COMMAND, data)])
 
         assert machine.clock.ttl_ms == DEFAULT_TTL_MS == 60 * MINUTE_MS
+        log(commands.raise_level(level), began_ms)
+        assert machine.level == level
         log(write(1, APPEND, b"k", b"x", began_ms), began_ms)
         for minute in range(step_minutes, step_minutes + waited_minutes + 1):
             log(NO_CHANGE, began_ms + minute * MINUTE_MS)
