@@ -104,8 +104,10 @@ def test_forwarded_calls_have_the_callers_permissions_sessions_and_quota(site: S
     for user, expected in ((ann, 1), (bob, 2)):
         assert {stub.Incr(incr, timeout=SECONDS, metadata=user).value for stub in stubs} == {expected}
     add = pb.BatchRequest(operations=[{"incr": {"key": b"app/n", "by": 1}}], identity=identity)
+    add.identity.seq = 2
     assert {stub.Batch(add, timeout=SECONDS, metadata=ann).results[0].incr.value for stub in stubs} == {3}
     txn = pb.TxnRequest(read=[b"app/n"], write=[{"key": b"app/n", "add": 1}], identity=identity)
+    txn.identity.seq = 3
     assert {stub.Txn(txn, timeout=SECONDS, metadata=ann).read[0].value for stub in stubs} == {b"3"}
 
     gets = pb.BatchRequest(operations=[{"get": {"key": key}} for key in (b"app/n", b"\xf0")])

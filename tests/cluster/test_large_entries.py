@@ -46,8 +46,8 @@ def allow_the_largest_values(cluster):
         cluster.start(replica)
 
 
-# A transaction of more than 256 keys is prepared first, which limits the size of its values.
-@pytest.mark.parametrize(("count", "value_bytes"), [(250, 1_000_000), (9, (16 << 20) - 1)])
+# The new values have the 64 MiB that a transaction may have, and so do not fit into one message.
+@pytest.mark.parametrize(("count", "value_bytes"), [(64, (1 << 20) - 1), (4, (16 << 20) - 1)])
 def test_all_watchers_and_the_history_get_every_change(count, value_bytes, tmp_path_factory):
     keys = [f"doc/{number:03}" for number in range(count)]
     expected = [(key.encode(), value_bytes + 1) for key in keys] + [(b"doc/title", 3)]

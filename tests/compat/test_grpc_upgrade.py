@@ -16,10 +16,10 @@ pytestmark = pytest.mark.processes
 KEYS = (b"\x01", b"\xf0")  # One key is in each group.
 
 
-def test_calls_are_forwarded_to_a_group_of_0_3(
+def test_calls_are_forwarded_to_a_group_of_0_17(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(code_of("0.3", tmp_path_factory)))
+    monkeypatch.setenv("PYTHONPATH", str(code_of("0.17", tmp_path_factory)))
     with LiveCluster(groups=2, replicas=1, controllers=1, shards=2) as cluster:
         monkeypatch.delenv("PYTHONPATH")
         upgrade(cluster, {(2, 0)})

@@ -268,14 +268,14 @@ async def cas(call, data):
 @service_case
 async def batch(call, data):
     operations = [
-        {"get": {"key": data.key}},
         {"delete": {"key": data.key}},
         {"append": {"key": data.key, "value": data.new}},
+        {"get": {"key": data.key}},
         {"incr": {"key": data.far_key, "by": 1}},
     ]
     reply = await call("Batch", operations=operations, identity=new_identity())
     assert not reply.errors
-    check_equal(reply.results[0].get.value, data.old)
+    check_equal(reply.results[2].get.value, data.new)
 
 
 @service_case

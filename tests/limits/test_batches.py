@@ -150,12 +150,19 @@ def test_a_small_grpc_batch_changes_many_large_values_but_reads_only_those_that_
 @below("gRPC batch")
 def test_each_operation_of_a_full_grpc_batch_may_depend_on_the_previous_one():
     (key,) = long_keys(1)
-    operations = [{"incr": {"key": key, "by": 1}}, {"get": {"key": key}}] * (GRPC_OPERATIONS // 2)
+    operations = []
+    for count in range(1, GRPC_OPERATIONS // 2 + 1):
+        value = b"%d" % count
+        operations += [
+            {"incr": {"key": key, "by": 1}},
+            {"cas": {"key": key, "expected": value, "value": value}},
+        ]
 
     async def scenario(cluster):
         async with cluster.watching(), cluster.moving(key):
             reply = await cluster.grpc("Batch", operations=operations, identity=new_identity())
-        assert [int(result.get.value) for result in reply.results[1::2]] == list(range(1, 501))
+        assert [result.incr.value for result in reply.results[::2]] == list(range(1, 501))
+        assert all(result.cas.swapped for result in reply.results[1::2])
 
     simulate(scenario)
 

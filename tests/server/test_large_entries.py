@@ -156,7 +156,7 @@ def test_no_change_is_repeated_if_an_earlier_release_sends_the_whole_entry_after
 @pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1, replicas=1, compact_bytes=1 << 30, segment_bytes=32 << 20)
 async def test_an_entry_above_the_real_size_of_a_message(world):
-    keys, value = [b"a/%02d" % number for number in range(70)], bytes(1_000_000)
+    keys, value = [b"a/%02d" % number for number in range(64)], bytes((1 << 20) - 1)
     clerk = await fill(world, keys, value)
     since = await passed_time(world)
     mirror = await clerk.mirror("a/", max_age=3)
