@@ -121,7 +121,7 @@ MEANINGS = {
     "CorruptState": "A file of the replica's database or state is corrupt.",
     "Damaged": "A file of the backup or archive is corrupt.",
     "DeadlineExceeded": "The timeout passed, and the operation had no effect.",
-    "ForeignArchive": "The backup location holds the archive of another cluster with the same name.",
+    "ForeignArchive": "The backup location holds the backups or the archive of another cluster.",
     "LockLost": "A lock was lost while it was in use, so another holder may have done the same work.",
     "LockTimeout": "Others held the lock for the whole `--wait`. `--conflict-exit-code` changes the status.",
     "Missing": "A file of the backup or archive is missing.",

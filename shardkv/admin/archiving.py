@@ -14,11 +14,12 @@ from itertools import count
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, FindLogin
 from shardkv.admin.errors import explain_error
 from shardkv.admin.session import Session
-from shardkv.backup.archiving.archiver import Archiver, ForeignArchive, RoundResult
+from shardkv.backup.archiving.archiver import Archiver, RoundResult
 from shardkv.backup.archiving.leases import RENEW_SECONDS
 from shardkv.backup.creation.schedule import Schedule
 from shardkv.backup.history.account_records import AccountRecorder
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.retention.location_owner import ForeignArchive
 from shardkv.backup.stores.encryption import WrongKey
 from shardkv.backup.stores.store import Store, StoreFull
 from shardkv.observe.collecting.backup_times import announce_periods, announcing_periods, report_backup

@@ -10,15 +10,16 @@ from pathlib import Path
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, describe_newer_archive
 from shardkv.admin.session import Session
 from shardkv.backup.history.last_holders import HeldRange
-from shardkv.backup.manifest import Manifest
+from shardkv.backup.history.recovery_window import RecoveryWindows, groups_in
+from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.restoring.incident_advice import (
-    check_single_failure,
     explaining_rejection,
     how_to_restore_consistently,
     past_incident_warnings,
 )
 from shardkv.backup.restoring.incident_times import Timeline, departed_terms, running_terms
-from shardkv.backup.restoring.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
+from shardkv.backup.restoring.loss_points import points_before
+from shardkv.backup.restoring.put_back import PutBackCounts, before_loss, lost_groups, put_back
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point, cluster_of
 from shardkv.backup.retention import catalog
@@ -55,13 +56,22 @@ class PutBackRun:
         self._store = store
         self._request = request
         self._warn = warn
+        self._oldest_ms = 0  # The time of the last point that `choose_points` has returned.
+        self._decided: set[bytes] | None = None  # See `put_back`. It is only needed for several points.
 
-    async def choose_point(self) -> RestorePoint:
+    async def choose_points(self) -> list[RestorePoint]:
+        """The points from which to put keys back, in this order. Raises BackupError, ControllerUnavailable."""
         request = self._request
         if request.is_before_loss:
-            return await self._point_before_loss()
-        own_groups = await self._session.controller.incarnations(CONTROLLER_TIMEOUT_SECONDS)
-        return await choose_restore_point(self._store, "", request.at, request.cluster, own_groups, self._warn)
+            points = await self._points_before_loss()
+        else:
+            own = await self._session.controller.incarnations(CONTROLLER_TIMEOUT_SECONDS)
+            points = [await choose_restore_point(self._store, "", request.at, request.cluster, own, self._warn)]
+            if request.at is None:
+                await self._reject_outdated_backup(points[0].manifest)
+        self._oldest_ms = points[-1].time_ms
+        self._decided = set() if len(points) > 1 else None
+        return points
 
     async def put_back(
         self, point: RestorePoint, scratch: Path, on_compared: Callable[[int], None]
@@ -76,10 +86,15 @@ class PutBackRun:
             lost = await lost_groups(
                 session.controller, point.manifest, CONTROLLER_TIMEOUT_SECONDS, timeline.windows
             )
-            if request.at is None and not request.is_before_loss:
-                await self._warn_of_stale_values(timeline, point.manifest, lost)
-            ranges = await self._rebuild(work, timeline, point)
-            await self._warn_of_incidents(work, timeline, point, ranges, lost)
+            try:
+                ranges = await self._rebuild(work, timeline, point)
+            except BackupError as error:
+                if not point.is_optional:
+                    raise
+                self._warn(f"skipped {format_time(point.time_ms)}, as nothing archived was lost then: {error}")
+                return PutBackCounts()
+            if point.time_ms <= self._oldest_ms:  # Otherwise the next points cover the earlier incidents.
+                await self._warn_of_incidents(work, timeline, point, ranges, lost)
 
             def ttls_in(start: bytes, end: bytes) -> Iterator[tuple[bytes, int, int]]:
                 # A key that is put back expires when it would have, had it never been deleted.
@@ -88,12 +103,12 @@ class PutBackRun:
                 return ((key, left_ms - passed_ms, fence) for key, left_ms, fence in ttls)
 
             pairs = work.pairs(ranges, *request.key_range)
-            return await put_back(clerk, pairs, ttls_in, request.dry_run, on_compared)
+            return await put_back(clerk, pairs, ttls_in, request.dry_run, on_compared, self._decided)
         finally:
             work.close()
             await clerk.close()
 
-    async def _point_before_loss(self) -> RestorePoint:
+    async def _points_before_loss(self) -> list[RestorePoint]:
         controller, store = self._session.controller, self._store
         joins = await controller.joins(CONTROLLER_TIMEOUT_SECONDS)
         config = await controller.query(None, CONTROLLER_TIMEOUT_SECONDS)
@@ -108,17 +123,8 @@ class PutBackRun:
         manifest, end_ms = await before_loss(
             store, controller, CONTROLLER_TIMEOUT_SECONDS, self._warn, recoveries, self._request.key_range
         )
-        cluster = await cluster_of(store, manifest)
-        await check_single_failure(
-            Timeline(store, cluster, joins), incidents, manifest, self._request.put_back_command
-        )
-        lossy = [each for each in incidents if each.backup.id == manifest.id and not each.has_kept_all]
-        # The incidents come oldest first, and of two that strike one group, the first counts.
-        failures_ms = {
-            each.incident.group: None if each.is_behind_backup else min(each.before_ms, end_ms)
-            for each in reversed(lossy)
-        }
-        return RestorePoint(cluster, manifest, end_ms, failures_ms)
+        after_backup = [each for each in incidents if each.backup.id == manifest.id]
+        return await points_before(store, await cluster_of(store, manifest), manifest, after_backup, end_ms)
 
     async def _rebuild(self, work: Restore, timeline: Timeline, point: RestorePoint) -> list[HeldRange]:
         async with catalog.reading(self._store, point.manifest):
@@ -128,22 +134,22 @@ class PutBackRun:
             async with explaining_rejection(timeline, point, work.is_drained):
                 return await work.rebuild(point.manifest, point.time_ms)
 
-    async def _warn_of_stale_values(self, timeline: Timeline, manifest: Manifest, lost: list[int]) -> None:
-        """Warn that `put-back` ignores a newer archive. It must not advise the end, when the keys are gone."""
-        windows, controller, warn = timeline.windows, self._session.controller, self._warn
-        newer = describe_newer_archive(manifest)
-        if lost and await archive_end_ms(windows, controller, manifest, lost, CONTROLLER_TIMEOUT_SECONDS, warn):
-            warn(f"{newer}. For the newest values of a lost group, use --before-loss")
+    async def _reject_outdated_backup(self, manifest: Manifest) -> None:
+        """Raise BackupError if the archive may have newer values. Its end would lack the deleted keys."""
+        windows = RecoveryWindows(self._store)
+        groups = await windows.groups_after(manifest)
+        watermarks = [end.watermark for ends in groups.values() for end in ends]
+        is_continued = any(each is None or each.time_ms > manifest.time_ms for each in watermarks)
+        if not is_continued or groups_in(manifest).isdisjoint(groups):
             return
-        recoveries = [each for each in await timeline.incidents() if each.incident.recovery]
-        if any(manifest.time_ms < each.before_ms for each in recoveries):
-            warn(f"{newer}. For the newest values before a recovery, use --before-loss")
         until_ms = await windows.end_ms(manifest)
-        if until_ms:
-            warn(
-                f"{newer}, and ends at {format_time(until_ms)}. To include the later writes, use --at with a "
-                "time just before the keys were deleted"
-            )
+        end = f", and ends at {format_time(until_ms)}" if until_ms else ""
+        raise BackupError(
+            f"{describe_newer_archive(manifest)}{end}. So that backup may have outdated values, and nothing "
+            "was put back. Give --at with a time just before the keys were deleted. After the loss of a group "
+            "or a recovery, use --before-loss. For the backup's own values, run "
+            f"`{self._request.put_back_command} --at {format_time(manifest.time_ms)}`"
+        )
 
     async def _warn_of_incidents(
         self, work: Restore, timeline: Timeline, point: RestorePoint, ranges: list[HeldRange], lost: list[int]

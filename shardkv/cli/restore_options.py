@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import shlex
+import subprocess
+import sys
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
@@ -18,9 +21,14 @@ from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, TargetT
 from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
 from shardkv.cli.times import parse_iso_time
+from shardkv.wire.util.scratch import locked_directory
 from shardkv.wire.util.text import format_time
 
 T = TypeVar("T")
+
+# Releases up to 0.17 use only "shardkv-restore-" and take no lock, so their directories must not match.
+SCRATCH_PREFIX = "shardkv-restore-scratch-"
+DELETE_AT_END_OF_INPUT = "import shutil, sys; sys.stdin.read(); shutil.rmtree(sys.argv[1], ignore_errors=True)"
 
 scratch_option = click.option(
     "--scratch",
@@ -38,8 +46,27 @@ cluster_option = click.option(
 )
 
 
-def scratch_directory(parent: Path | None) -> tempfile.TemporaryDirectory[str]:
-    return tempfile.TemporaryDirectory(prefix="shardkv-restore-", dir=parent, ignore_cleanup_errors=True)
+@contextmanager
+def scratch_directory(parent: Path | None) -> Iterator[Path]:
+    """A private directory for decrypted data, which does not outlive the command.
+
+    If the command is killed, a child process sees its pipe close, and deletes the directory. If both die, as in
+    a power cut, the next command that uses `parent` deletes it.
+    """
+    parent_path = str(parent or tempfile.gettempdir())
+    with locked_directory(parent_path, SCRATCH_PREFIX) as path, start_cleaner(path):
+        yield path
+
+
+def start_cleaner(path: Path) -> subprocess.Popen[bytes]:
+    """Start the child that deletes `path` once its input is closed."""
+    return subprocess.Popen(
+        [sys.executable, "-I", "-S", "-c", DELETE_AT_END_OF_INPUT, str(path)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,  # It must survive a signal to the command's process group.
+    )
 
 
 async def run_at_complete_time(
@@ -55,7 +82,7 @@ async def run_at_complete_time(
     requested_ms = point.time_ms
     while True:  # Each attempt has an earlier time, and that of the backup is complete.
         try:
-            with scratch_directory(scratch) as directory:
+            with tempfile.TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as directory:
                 return point, await attempt(point, Path(directory))
         except IncompleteCut as error:
             point = replace(point, time_ms=error.earlier_ms, requested_ms=requested_ms)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from unittest import mock
 
 import pytest
@@ -142,7 +143,7 @@ def test_a_restore_with_the_secret_revokes_an_old_certificate_of_the_only_admin(
 
 
 @pytest.mark.processes
-def test_a_lost_cluster_is_restored_from_a_location_that_its_successor_uses_too(tmp_path):
+def test_a_lost_cluster_is_restored_from_a_location_that_its_successor_has_used_too(tmp_path):
     store = (str(tmp_path / "store"), "--key-file", str(tmp_path / "key"))
 
     def add_user(live, name):
@@ -163,7 +164,12 @@ def test_a_lost_cluster_is_restored_from_a_location_that_its_successor_uses_too(
         add_user(old, "late")
         old.json("backup", "archive", *store, "--once")
     with LiveCluster(groups=1, replicas=1, controllers=1) as new:
-        new.json("backup", "create", *store)
+        for command in (("create",), ("archive", "--once")):
+            refused = attempt(new, "backup", *command, *store)
+            assert refused.returncode == 1 and "belongs to another cluster" in refused.stderr
+        # An earlier release would have written its backup there.
+        new.json("backup", "create", str(tmp_path / "own"), *store[1:])
+        shutil.copytree(tmp_path / "own", store[0], dirs_exist_ok=True)
         lost, successor = (each["cluster_label"] for each in new.json("backup", "list", *store))
         failed = attempt(new, "restore", *store, "--at", "latest")
         assert failed.returncode == 1 and lost in failed.stderr and "--cluster" in failed.stderr

@@ -257,7 +257,7 @@ def test_a_killed_upload_is_resumed(source: LiveCluster, place: tuple[str, list[
     assert made["chunks"] - made["new_chunks"] >= before - 2, "existing chunks are not written again"
     assert run_json(None, "backup", "verify", url, *options)["id"] == made["id"]
     # While the marker of the killed run is recent, nothing is cleaned up, because the run might still be alive.
-    assert run_json(None, "backup", "delete", url, made["id"], *options)["postponed"]
+    assert run_json(None, "backup", "delete", url, made["id"], "--yes", *options)["postponed"]
     assert count(store, "chunks/") >= before
 
 

@@ -199,7 +199,7 @@ def test_a_directory_that_cannot_be_read_is_not_an_empty_one(
         await fill(world)
         store = folder(tmp_path)
         first, second = await backup(world, store), await backup(world, store, 2)
-        names, scan = catalog._manifest_names, os.scandir
+        names, scan = catalog.manifest_names, os.scandir
 
         def failing(path: Any) -> Any:
             if str(path).endswith("backups"):
@@ -211,7 +211,7 @@ def test_a_directory_that_cannot_be_read_is_not_an_empty_one(
             monkeypatch.setattr(os, "scandir", failing)
             return listed
 
-        monkeypatch.setattr(catalog, "_manifest_names", found)
+        monkeypatch.setattr(catalog, "manifest_names", found)
         with pytest.raises(BackupError, match="not listed: Input/output error"):
             await catalog.delete(store, first.id)
         monkeypatch.undo()

@@ -170,8 +170,8 @@ def test_an_archiver_that_lags_saves_the_watermark_of_one_that_has_got_further()
 def test_the_backup_of_another_cluster_with_the_same_name_has_no_gap():
     async def scenario():
         site = Site()
-        other = await made(site.store, Log(2))
         await site.archive_quiet_hour()
+        other = await made(site.store, Log(2))  # Releases up to 0.17 write a backup to any location.
         await site.cause_gap()
         assert await RecoveryWindows(site.store).final_gaps(other) == []
 

@@ -9,8 +9,10 @@ import pytest
 from shardkv.backup.creation import schedule
 from shardkv.backup.history.archive import ArchivedGroup, Watermark, watermark_name
 from shardkv.backup.history.incidents import find_incidents
-from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
+from shardkv.backup.manifest import BackupError, GroupBackup, Manifest
 from shardkv.backup.retention import catalog, gc_lock, incident_holds
+from shardkv.backup.retention.removal_notices import NOTICE_PREFIX
+from shardkv.backup.retention.reserve import RESERVE_BYTES, write_reserve
 from shardkv.backup.stores.store import StoreFull, chunk_name
 from shardkv.raft.membership.recover import SKIPPED_TERMS
 from shardkv.shardctrler.shardctrler_pb2 import Claim
@@ -257,7 +259,9 @@ async def test_a_full_store_is_pruned_down_to_a_verified_backup_and_the_held_one
         await corrupt(world, "b4")
     world.log.now_ms += DAY
     running = await world.start(keep=1)
-    world.store.capacity = 0  # Not even a deletion makes room for the lock.
+    await write_reserve(world.store)
+    world.store.capacity = world.store.used() - RESERVE_BYTES // 2  # Deleting the manifests makes no room.
+    world.create = mock.AsyncMock(side_effect=StoreFull("the store is full"))
     for _ in range(2):
         with pytest.raises(StoreFull):
             await running.run_once()
@@ -279,18 +283,21 @@ async def test_the_chunks_of_a_failed_backup_stay_for_the_next_attempt_unless_th
     assert bool(await garbage(world.store)) == (error is BackupError)
 
 
-@pytest.mark.parametrize("name", ["pending/new", manifest_name("new")])
-@pytest.mark.parametrize("capacity", [0, 1000])
+@pytest.mark.parametrize("refused", [gc_lock.LOCK_NAME, NOTICE_PREFIX])
 @in_virtual_time
-async def test_a_deletion_that_had_no_space_for_its_lock_notices_a_backup(name, capacity):
-    store = SmallStore()
-    store.capacity = 0
-    async with gc_lock.acquire_gc_lock(store) as lock:
-        await lock.check()
-        store.objects[name], store.capacity = b"", capacity
-        with pytest.raises(BackupError, match="a backup has started"):
-            await lock.check()
-        assert (gc_lock.LOCK_NAME in store.objects) == bool(capacity)
+async def test_a_deletion_removes_no_chunk_without_room_for_its_lock_and_its_notice(refused):
+    store, chunk = SmallStore(), chunk_name("a" * 64)
+    await store.put(chunk, b"garbage")
+    put = store.put
+
+    async def put_unless_refused(name, data):
+        if name.startswith(refused):
+            raise StoreFull(name)
+        await put(name, data)
+
+    with mock.patch.object(store, "put", put_unless_refused), pytest.raises(StoreFull, match="enlarge the"):
+        await catalog.collect_garbage(store)
+    assert list(store.objects) == [chunk]
 
 
 async def start_slow_backup(store):

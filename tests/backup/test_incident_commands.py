@@ -5,6 +5,7 @@ import json
 import re
 import shlex
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -144,6 +145,33 @@ def test_a_time_after_a_loss_names_the_group_and_the_command_for_the_time_before
     simulate(scenario)
 
 
+def test_without_a_time_no_command_uses_a_backup_that_the_archive_continues(simulate):
+    async def scenario(operator):
+        clerk = operator.clerk
+        await clerk.put("key", "old")
+        await operator.back_up()
+        await clerk.delete("key")
+        assert "1 is back" in (await operator.run("backup put-back URL")).stdout
+        await clerk.put("key", "new")
+        await operator.archive()
+        await clerk.delete("key")
+        refused = await operator.run("backup put-back URL", status=1)
+        assert await clerk.get("key") is None
+        await operator.run(re.search(r"own values, run `shardkv (.*?)`", refused.stderr)[1])
+        assert await clerk.get("key") == b"old"
+        assert await operator.restore("restore URL") == (1, []) and await clerk.get("key") == b"new"
+
+        for name in [name for name in operator.store.objects if name.endswith("/watermark")]:
+            operator.store.objects[name] = b"corrupt"
+        await clerk.delete("key")
+        await operator.run("backup put-back URL", status=1)
+        assert "--at latest" in (await operator.run("restore URL", status=1)).stderr
+        await operator.restore("restore URL --at latest")
+        assert await clerk.get("key") == b"old"
+
+    simulate(scenario)
+
+
 def test_a_group_that_has_left_with_no_data_is_no_incident(simulate):
     async def scenario(operator):
         await operator.write()
@@ -227,33 +255,46 @@ def test_before_loss_covers_a_drained_group_that_has_joined_again_unseen_by_the_
         ("fork", "fork", 3),
     ],
 )
-def test_before_loss_refuses_two_incidents_and_names_a_time_before_each(simulate, first, second, gid):
+def test_before_loss_puts_back_the_newest_values_from_before_each_incident(simulate, first, second, gid):
     async def scenario(operator):
         await operator.clerk.put("!deleted", "value")
+        await operator.clerk.put("!updated", "old")
+        await operator.clerk.put("!expired", "old")
         await operator.suffer(first, 3)
+        await operator.clerk.put("!updated", "new")
+        await operator.clerk.put("!expired", "new", ttl=1000)
         await operator.clerk.delete("!deleted")
         await operator.archive()
         await operator.work()
         await operator.suffer(second, gid)
         await operator.archive()
         await operator.clerk.delete_range(b"", b"")
-        refused = await operator.run("backup put-back URL --before-loss", status=1)
-        assert "2 separate incidents" in refused.stderr and await operator.clerk.count() == 0
-        earlier, later = re.findall(r"`(--at \S+)`", refused.stderr)
-        assert "3 are back" in (await operator.run(f"backup put-back URL {later}")).stdout
-        assert "1 is back" in (await operator.run(f"backup put-back URL {earlier}")).stdout
+        with mock.patch("shardkv.admin.put_back.time", time=lambda: operator.now_ms() / 1000 + 2000):
+            preview = await operator.run("backup put-back URL --before-loss --dry-run -o json")
+            assert json.loads(preview.stdout)["missing"] == 5 and await operator.clerk.count() == 0
+            done = await operator.run("backup put-back URL --before-loss")
+        assert re.findall(r"(\d+) (?:is|are) back", done.stdout) == ["4", "1"]
+        assert "earlier incident" not in done.stderr
+        values = [await operator.clerk.get(key) for key in ("!deleted", "!updated", "!expired")]
+        assert values == [b"value", b"new", None]
 
     simulate(scenario, groups=(1, 2, 3))
 
 
-def test_the_recovery_of_a_group_that_was_idle_since_a_loss_is_a_second_incident(simulate):
+@pytest.mark.parametrize("first", ["loss", "fork"])
+def test_the_recovery_of_a_group_that_was_idle_since_an_incident_is_a_second_one(simulate, first):
     async def scenario(operator):
-        await operator.suffer("loss", 3)
+        await operator.suffer(first, 3)
+        await asyncio.sleep(10)
+        await operator.clerk.put("!between", "value")
         await operator.archive()
         await asyncio.sleep(60)
+        await operator.archive()
         await Survivor(operator.world, 2).recover(operator.now_ms())
         await operator.archive()
-        assert "2 separate incidents" in (await operator.run("backup put-back URL --before-loss", 1)).stderr
+        await operator.clerk.delete("!between")
+        await operator.run("backup put-back URL --before-loss")
+        assert await operator.clerk.count() == 4
 
     simulate(scenario, groups=(1, 2, 3))
 
@@ -328,7 +369,7 @@ def test_the_time_that_a_rejection_advises_suits_all_recovered_groups(simulate):
             assert "2 would" in (await operator.run(f"backup put-back URL --at {moment} --dry-run")).stdout
             await operator.archive()
         assert "--before-loss" in rejected.stderr
-        assert "a recovery, use --before-loss" in (await operator.run("backup put-back URL")).stderr
+        assert "a recovery, use --before-loss" in (await operator.run("backup put-back URL", 1)).stderr
         keys, (warning,) = await operator.restore("restore URL --at latest")
         assert keys == 0 and advised(warning) == f"restore URL --at {moment}"
 

@@ -39,8 +39,10 @@ def test_locks_stay_released_and_a_newer_archive_is_mentioned(tmp_path: Path) ->
 
         assert attempt(live, "backup", "archive", url, "--once").returncode == 0
         until = live.json("backup", "list", url)[0]["archived_until"]
-        warnings = attempt(live, "backup", "put-back", url, "--prefix", "absent/").stderr
-        assert f"ends at {until}" in warnings and "nothing to put back" in warnings
+        refused = attempt(live, "backup", "put-back", url)
+        assert refused.returncode == 1 and f"ends at {until}" in refused.stderr
+        warnings = attempt(live, "backup", "put-back", url, "--prefix", "absent/", "--at", until).stderr
+        assert "nothing to put back" in warnings
         clerk.delete_range("", "")
         restored = attempt(live, "restore", url, listed["id"], "-o", "json")
         assert (

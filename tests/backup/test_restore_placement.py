@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -49,6 +50,16 @@ def test_compressible_values_may_take_far_less():
     slices = slices_of([(key, bytes(1000)) for key, _ in random_pairs(100, 0)])
     assert sum(each.max_bytes for each in slices) == 100_500
     assert sum(each.min_bytes for each in slices) < 5000
+
+
+@pytest.mark.parametrize("is_random_first", [True, False])
+def test_the_size_does_not_depend_on_the_first_values_of_a_slice(is_random_first):
+    values = [Random(number).randbytes(70_000) for number in range(4)]
+    pairs = [(b"%d/%d" % (n, not is_random_first), value) for n, value in enumerate(values)]
+    pairs += [(b"%d/%d" % (n, is_random_first), bytes(900_000)) for n in range(4)]
+    with mock.patch("shardkv.backup.restoring._slices.MIN_SLICE_BYTES", 950_000):
+        slices = slices_of(sorted(pairs))
+    assert 280_000 < sum(each.min_bytes for each in slices) < 500_000
 
 
 def test_ttls_take_space_too():

@@ -11,7 +11,6 @@ import pytest
 
 from shardkv.backup.archiving.archiver import Break
 from shardkv.backup.creation import schedule
-from shardkv.backup.creation.schedule import Schedule
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError, Damaged, manifest_name
 from shardkv.backup.retention import catalog, gc_lock
@@ -143,11 +142,10 @@ async def test_incomplete_unreadable_and_foreign_backups_do_not_count(world, *_)
 
 
 @scenario
-async def test_an_empty_cluster_does_not_hide_the_backup_that_it_waits_for(world, tmp_path, monkeypatch):
+async def test_a_new_cluster_does_not_hide_the_backup_that_it_waits_for(world, *_):
     lost = await world.create()
     await world.save(replace(lost, groups={1: replace(lost.groups[1], incarnation="f" * 16)}))
-    monkeypatch.setattr(Schedule, "_is_cluster_empty", lambda _: asyncio.sleep(0, True))
-    with pytest.raises(BackupError, match="this one is empty"):
+    with pytest.raises(BackupError, match="belongs to another cluster"):
         await world.run(keep=1)
     assert await world.backups() == ["b1"]
 
@@ -172,14 +170,6 @@ async def test_two_copies_make_one_backup_and_a_killed_one_blocks_nobody(world, 
     monkeypatch.setattr(gc_lock, "STALE_SECONDS", 0)
     assert await world.run(keep=1, after_ms=DAY) == ["b3"]
     await catalog.verify(world.store, await catalog.find(world.store, ""))
-
-
-@scenario
-async def test_a_cluster_with_keys_makes_its_first_backup_beside_those_of_another(world, tmp_path, monkeypatch):
-    other = await world.create()
-    await world.save(replace(other, groups={1: replace(other.groups[1], incarnation="f" * 16)}))
-    monkeypatch.setattr(Schedule, "_is_cluster_empty", lambda _: asyncio.sleep(0, False))
-    assert await world.run(keep=1) == ["b1", "b2"]
 
 
 @scenario

@@ -11,7 +11,7 @@ from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest
 from shardkv.backup.retention import catalog, gc_lock
 from shardkv.backup.retention.removal_notices import NOTICE_PREFIX, announcing_removal
 from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
-from shardkv.backup.stores.store import DirectoryStore, StoreFull, chunk_name
+from shardkv.backup.stores.store import DirectoryStore, chunk_name
 from shardkv.wire.util import platform
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
@@ -61,14 +61,10 @@ class SuspendingStore(InMemory):
 
     async def put(self, name, data):
         await self._before_request()
-        if data and name.startswith("cleaning/") and self._lock == "without space":
-            raise StoreFull("the store is full")
         await super().put(name, data)
 
     async def put_new(self, name, data):
         await self._before_request()
-        if self._lock == "without space":
-            raise StoreFull("the store is full")
         return await super().put_new(name, data)
 
     async def list(self, prefix):
@@ -83,7 +79,7 @@ class SuspendingStore(InMemory):
             await asyncio.sleep(gc_lock.RENEW_SECONDS * 0.6)  # Every second removal needs a renewal.
 
 
-@pytest.mark.parametrize("lock", ["expired", "removed", "without space"])
+@pytest.mark.parametrize("lock", ["expired", "removed"])
 @in_virtual_time
 async def test_a_backup_keeps_its_chunks_wherever_the_deletion_is_suspended(lock, monkeypatch):
     monkeypatch.setattr(catalog, "CHUNKS_PER_NOTICE", 2)
@@ -161,11 +157,6 @@ class StoreWithRunningBackup(InMemory):
         self.objects = {f"chunks/aa/{number:064x}": b"unneeded" for number in range(chunks)}
         self._lock = lock
 
-    async def put_new(self, name, data):
-        if self._lock == "without space":
-            raise StoreFull("the store is full")
-        return await super().put_new(name, data)
-
     async def delete(self, name):
         if name.startswith("chunks/"):
             await self.put("pending/new", gc_lock.HAS_HEARTBEAT)
@@ -176,10 +167,9 @@ class StoreWithRunningBackup(InMemory):
 
 
 @pytest.mark.parametrize("chunks", [1, 2])
-@pytest.mark.parametrize("lock", ["expired", "without space"])
 @in_virtual_time
-async def test_a_deletion_warns_of_a_running_backup_that_has_not_waited(chunks, lock):
-    store = StoreWithRunningBackup(chunks, lock)
+async def test_a_deletion_warns_of_a_running_backup_that_has_not_waited(chunks):
+    store = StoreWithRunningBackup(chunks, "expired")
     with pytest.raises(BackupError, match="`shardkv backup verify`"):
         await catalog.collect_garbage(store)
     assert sum(name.startswith("chunks/") for name in store.objects) == chunks - 1

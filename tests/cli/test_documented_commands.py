@@ -111,7 +111,7 @@ backup put-back file://{scratch}/backup --at MOMENT
 backup verify file://{scratch}/backup
 delete-range ! ~
 restore file://{scratch}/backup
-backup delete file://{scratch}/backup ID
+backup delete file://{scratch}/backup ID --yes
 bench --ops 5 --keys 5 --clients 1
 verify --seconds 0.2 --yes
 certs {scratch}/certs

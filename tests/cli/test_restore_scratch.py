@@ -1,12 +1,51 @@
-"""The commands that rebuild data in a scratch directory delete it when they are terminated."""
+"""The commands that rebuild data in a scratch directory delete it when they are terminated or killed."""
 
+import os
 import signal
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from shardkv.cli.commands import backup, restore
 from shardkv.cli.main import main
+from shardkv.cli.restore_options import SCRATCH_PREFIX, scratch_directory
+from tests.helpers.waiting import until
+
+pytestmark = pytest.mark.processes
+
+HOLD_DATA = """
+import sys
+from shardkv.cli.restore_options import scratch_directory
+with scratch_directory(sys.argv[1]) as directory:
+    (directory / "data").write_text("decrypted")
+    print(directory, flush=True)
+    sys.stdin.read()
+"""
+
+
+def test_a_killed_command_leaves_no_data_and_a_running_one_keeps_it(tmp_path):
+    command = [sys.executable, "-c", HOLD_DATA, str(tmp_path)]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, **pipes, text=True, start_new_session=True) as running:
+        data = Path(running.stdout.readline().strip()) / "data"
+        with scratch_directory(tmp_path):
+            assert data.exists()
+        assert data.exists()
+        os.killpg(running.pid, signal.SIGKILL)
+    until(lambda: not list(tmp_path.iterdir()))
+
+
+def test_the_next_command_deletes_what_a_power_cut_has_left(tmp_path):
+    abandoned, unlocked_by_old_release = tmp_path / f"{SCRATCH_PREFIX}a", tmp_path / "shardkv-restore-a"
+    for directory in (abandoned, unlocked_by_old_release):
+        directory.mkdir()
+        (directory / "data").touch()
+    with scratch_directory(tmp_path):
+        assert not abandoned.exists()
+    assert list(tmp_path.iterdir()) == [unlocked_by_old_release]
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,7 @@ BY_HAND = [
     Row("delete-range '' ''"),
     Row("restore ./earlier", "BackupError"),
     Row("admin abort-restore"),
-    Row("backup delete ./earlier {backup}", "BackupError", ("--if-exists",), find_earlier_backup),
+    Row("backup delete ./earlier {backup} --yes", "BackupError", ("--if-exists",), find_earlier_backup),
     Row("delete-range '' ''"),
     Row("upgrade {first_release}", "BackupError", before=unpack_first_release),
     Row("admin leave 2 --data-is-lost --yes --wait", before=lose_second_group),

@@ -63,7 +63,7 @@ admin user add u --role read-only|admin user list|admin user token u|admin user 
 admin user remove u|admin quota list
 backup create URL|backup list URL|backup verify URL|bench --ops 50 --keys 10|nonsense
 put w 1 --ttl 999|expire w 999|ttl w|ttl none|watch w --limit 2|dump all.jsonl|load all.jsonl|tx script
-lock l -- true|delete --prefix w|backup archive URL --once|backup put-back URL --dry-run|backup key backup.key
+lock l -- true|delete --prefix w|backup put-back URL --dry-run|backup archive URL --once|backup key backup.key
 restore URL|admin rebuild-map|admin abort-restore|admin transfer-leader 1|admin raise-level
 admin quota set --prefix q --operations 9|admin quota list --timeout 10|admin pin 1|admin auto --timeout 10
 certs pki|up --detach

@@ -55,7 +55,7 @@ def decommission_command(node_id):
 
 
 def restore_lost_cluster(reader, new_location, secret=""):
-    delete, restore = blocks("The cluster is lost")
+    delete, restore, enable_users = blocks("The cluster is lost")
     old_location = reader.location
     reader.type(delete)
     reader.set_location(new_location)
@@ -63,6 +63,7 @@ def restore_lost_cluster(reader, new_location, secret=""):
         reader.type(secret)
     found_cluster(reader)
     reader.type(restore.replace(FIRST_LOCATION, old_location))
+    reader.type(enable_users)
 
 
 def keys_in_drill(reader):

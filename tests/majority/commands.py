@@ -203,7 +203,7 @@ BACKUPS = [
     ),
     command("restore ./earlier", WITH_CONTROLLERS, shows="restored 40 keys", before=["delete-range '' ''"]),
     command("admin abort-restore", WITH_CONTROLLERS, shows="no restore is under way"),
-    command("backup delete ./earlier {backup}", ALWAYS, shows="is deleted", before=[find_earlier_backup]),
+    command("backup delete ./earlier {backup} --yes", ALWAYS, shows="is deleted", before=[find_earlier_backup]),
 ]
 
 

@@ -92,7 +92,9 @@ def test_the_guide_leads_to_a_cluster_that_grows_shrinks_and_repairs_itself(tmp_
         shown += admin("shardkv status")
         assert shown.count("follower") == 4 and shown.count(" active ") == 3 and "\n!" not in shown, shown
         token = re.search(r"cannot be shown again: (\S+)", shown)[1]
-        admin(f"shardkv restore {unpack('4a9a316e', 'backup', tmp_path)}")
+        location = unpack("4a9a316e", "backup", tmp_path)
+        newest = max((location / "backups").iterdir()).stem
+        admin(f"shardkv restore {location} {newest} --no-merge-users")  # The guide adds a user `app` too.
         admin(*blocks("Connect an application"))
 
         # The clerk knows only the node that is retired first.
@@ -266,10 +268,13 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
             machines.type(ADMIN, on_later_machines(init))
         shown = drill.result()
         assert re.search(rf"(?m)^visits\s+{visits}$", shown) and "stopped 2 processes" in shown, shown
-        assert "restored 1 user with tokens, 1 certificate-only user, and 0 quotas" in shown, shown
+        assert "restored 2 users and 0 quotas; access control is on" in shown, shown
         assert not (machines.homes[ADMIN] / "drill").exists()
-        shown = admin(blocks("The whole cluster is lost", "failures")[-1])
-        assert "added 1 user" in shown and "restored 2 revocations" in shown, shown
+        restore, enable_users = blocks("The whole cluster is lost", "failures")
+        shown = admin(restore)
+        assert "restored 1 user" in shown and "restored 2 revocations" in shown, shown
+        assert "is disabled since a restore" in admin(f"! {as_app} shardkv get visits")
+        admin(enable_users)
         assert admin(f"{as_app} shardkv get visits") == visits
         assert "only an admin" in admin(f"! {as_app} shardkv admin user add other --role admin")
         assert_cannot_rejoin()

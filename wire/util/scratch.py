@@ -24,10 +24,17 @@ PREFIX = "shardkv-scratch-"
 def scratch_directory(size_bytes: int) -> Iterator[Path]:
     """A private directory for files of this size, in memory if there is room. Raises OSError."""
     parent = memory_directory(size_bytes) or tempfile.gettempdir()
-    _remove_abandoned_in(parent)
+    with locked_directory(parent, PREFIX) as path:
+        yield path
+
+
+@contextmanager
+def locked_directory(parent: str, prefix: str) -> Iterator[Path]:
+    """A private directory in `parent`. Abandoned ones with the prefix are deleted first. Raises OSError."""
+    _remove_abandoned_in(parent, prefix)
     descriptor = None
     while descriptor is None:  # Until it is locked, another process may take the directory for abandoned.
-        path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
+        path = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
         descriptor = _lock(path)
     try:
         yield path
@@ -44,8 +51,8 @@ def remove_abandoned_scratch() -> None:
         _remove_abandoned_in(tempfile.gettempdir())
 
 
-def _remove_abandoned_in(parent: str) -> None:
-    for path in Path(parent).glob(f"{PREFIX}*"):
+def _remove_abandoned_in(parent: str, prefix: str = PREFIX) -> None:
+    for path in Path(parent).glob(f"{prefix}*"):
         with suppress(OSError):
             if path.lstat().st_uid != os.geteuid():
                 continue  # The directory belongs to another user.

@@ -11,12 +11,12 @@ So the window never ends at a time at which a shard was with a group that the ar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
 from shardkv.backup.archiving.roster import Member, Roster, Stage
 from shardkv.backup.archiving.watermarks import Watermarks
-from shardkv.backup.history.archive import READ_AHEAD_OBJECTS
+from shardkv.backup.history.archive import READ_AHEAD_OBJECTS, ArchivedGroup
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.retention import catalog
 from shardkv.backup.source import SourceLost
@@ -32,7 +32,15 @@ log = logger_of(__name__)
 class Admission:
     """Moves the members of a roster into and out of `Stage.OPEN`. Its coroutines raise BackupError."""
 
-    def __init__(self, roster: Roster, watermarks: Watermarks, store: Store) -> None:
+    def __init__(
+        self,
+        roster: Roster,
+        watermarks: Watermarks,
+        store: Store,
+        check_cluster: Callable[[Collection[ArchivedGroup]], Awaitable[None]],
+    ) -> None:
+        """`check_cluster` raises unless the archived groups are of the running cluster."""
+        self._check_cluster = check_cluster
         self._roster, self._watermarks, self._store = roster, watermarks, store
         self._lock = asyncio.Lock()  # Both the rounds and the groups' tasks update the roster.
 
@@ -42,6 +50,9 @@ class Admission:
             await self._roster.refresh(self._watermarks.groups)
             new = self._roster.at(Stage.NEW)
             has_unarchived = any(self._watermarks.get(member.name) is None for member in new)
+            if has_unarchived and self._watermarks.groups:
+                # A new cluster may have taken the name and the addresses of the archived one.
+                await self._check_cluster(self._watermarks.groups)
             backups = await self.read_backups() if has_unarchived else []
             # No watermark has passed a handover to a new group, so that had no shard at the earliest of them.
             archived = [each for each in self._roster.at(Stage.NEW, Stage.OPEN) if self._is_open(each)]

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -51,6 +51,7 @@ from shardkv.backup.manifest import (
     Manifest,
     Missing,
 )
+from shardkv.backup.retention.location_owner import ForeignArchive, check_own_location, has_own_group
 from shardkv.backup.source import MAX_INDEX, Compacted, MaybeCompacted, SourceLost, read_clocks, read_log
 from shardkv.backup.stores.encryption import check_store_key
 from shardkv.backup.stores.read_ahead import read_ahead
@@ -111,10 +112,6 @@ class _Extent(NamedTuple):
     last_missing: Index  # The end of the last gap.
 
 
-class ForeignArchive(BackupError):
-    """The store has the archive of another cluster with the same name."""
-
-
 class Archiver:
     """Copies new log entries of all groups to the store.
 
@@ -144,7 +141,7 @@ class Archiver:
         self.round_failure: Exception | None = None  # Why the last round has missed a group, if it has.
         self._roster = Roster(controller, dialer)
         self._watermarks = Watermarks(store)
-        self._admission = Admission(self._roster, self._watermarks, store)
+        self._admission = Admission(self._roster, self._watermarks, store, self._check_same_cluster)
         # These groups have handed a shard over since their last watermark, perhaps to an unknown group.
         self._handing_over: set[ArchivedGroup] = set()
         self._unread: set[ArchivedGroup] = set()  # These groups were gone before their logs were read.
@@ -166,38 +163,29 @@ class Archiver:
     async def check_store(self) -> list[SeriesEnd]:
         """Check the store, and return the archive's watermarks. Raises BackupError, ControllerUnavailable.
 
-        All objects must have the same encryption key, or none (WrongKey). Two clusters with the same name must
-        not share an archive.
+        All objects must have the same encryption key, or none (WrongKey). A store belongs to one cluster
+        (ForeignArchive).
         """
         await check_store_key(self._store, writing=True)
         # This call fetches the cluster's id.
         await self._controller.changes(0, 0.0, QUERY_TIMEOUT_SECONDS, limit=1)
         self._cluster = self._watermarks.cluster = self._controller.cluster
-        incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
         archived = await read_all_ends(self._store, self._cluster)
-        if archived:
-            self._check_same_cluster(archived.keys(), incarnations)
+        await self._check_same_cluster(archived.keys())
         ends = [end for of_group in archived.values() for end in of_group]
         for end in ends:
             if end.corruption is not None:
                 raise end.corruption
         return ends
 
-    def _check_same_cluster(
-        self, archived: Collection[ArchivedGroup], incarnations: Set[tuple[int, int]]
-    ) -> None:
-        """Raise ForeignArchive unless the archived groups are of the cluster that has these incarnations."""
-        # Incarnations are random, so one match identifies the cluster. The others need not match, because
-        # `admin rebuild-map` forgets the groups that had left.
-        if any((group.gid, int(group.incarnation, 16)) in incarnations for group in archived):
-            return
-        reason = (
-            f"{self._store.url}: the archive of group {min(archived).gid} belongs to another cluster "
-            f"that is also named {self._cluster!r}: use a separate URL for each cluster"
-        )
-        if not incarnations:
-            reason += ". If the controllers have lost the map, run `shardkv admin rebuild-map` first"
-        raise ForeignArchive(reason)
+    async def _check_same_cluster(self, archived: Collection[ArchivedGroup]) -> None:
+        """Raise ForeignArchive unless the store, whose archive has these groups, is the running cluster's."""
+        incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
+        if not archived:
+            await check_own_location(self._store, self._cluster, incarnations)
+        elif not has_own_group(archived, incarnations):
+            what = f"the archive belongs to another cluster that is also named {self._cluster!r}"
+            raise ForeignArchive(self._store, what, incarnations)
 
     def _resume_series(self, extent: _Extent) -> None:
         """Record the end and the breaks of one series. A group's earlier series must be resumed first."""

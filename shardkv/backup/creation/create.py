@@ -41,7 +41,10 @@ from shardkv.backup.manifest import (
     manifest_name,
 )
 from shardkv.backup.retention import gc_lock
+from shardkv.backup.retention.location_owner import check_own_location
+from shardkv.backup.retention.reserve import write_reserve
 from shardkv.backup.source import SourceLost, Throttle
+from shardkv.backup.stores.clusters import GroupIdentity, groups_of
 from shardkv.backup.stores.encryption import check_store_key
 from shardkv.backup.stores.store import Store
 from shardkv.observe.collecting.overview import fetch_overview
@@ -110,14 +113,17 @@ class Backup:
         await self._controller.changes(0, 0.0, QUERY_TIMEOUT_SECONDS, limit=1)
         await check_complete_map(self._controller.last_address, self._dialer, QUERY_TIMEOUT_SECONDS)
         await check_store_key(self._store, writing=True)
+        incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
+        await check_own_location(self._store, self._controller.cluster, incarnations)
+        await write_reserve(self._store)
         id = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
         async with gc_lock.pending_backup(self._store, id, self._on_note):
             await self._chunks.find_removals()
             if not rewrite:
                 await self._chunks.find_existing()
-            return await self._create(id)
+            return await self._create(id, incarnations)
 
-    async def _create(self, id: str) -> Manifest:
+    async def _create(self, id: str, incarnations: set[GroupIdentity]) -> Manifest:
         # This comes first, so that no work is lost if the controllers are unreachable.
         controllers = await self._store_users()
         context = CopyContext(self._dialer, self._store_chunk, self._on_read, self._on_note)
@@ -129,6 +135,8 @@ class Backup:
         manifest = await self._describe(id, config, cut, copy_set.copies)
         manifest.controllers = controllers
         self._record_confirmations(copy_set)
+        # Another cluster may have made its first backup meanwhile. The manifest's groups identify this one.
+        await check_own_location(self._store, manifest.cluster, incarnations | groups_of(manifest))
         await self._commit(manifest)
         return manifest
 
@@ -142,7 +150,7 @@ class Backup:
                 f"{self._store.url}: backup aborted: a concurrent `backup delete` considered it abandoned and "
                 "may have removed its chunks. Run the backup again"
             )
-        # A deletion gives no notice of its removals if it has no room for one, or is of a release up to 0.11.
+        # Releases up to 0.11 give no notice of their removals, nor do those up to 0.17 in a full store.
         if missing := await self._chunks.find_missing(manifest.digests()):
             await self._store.delete(manifest_name(manifest.id))
             raise BackupError(

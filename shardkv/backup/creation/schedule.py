@@ -7,7 +7,8 @@ which several backups may share (`manifest.py`). So pruning has two steps: it de
 
 The *archiver* copies the groups' Raft logs to the same store, so that times after a backup can be restored
 (`archiving/archiver.py`). A *break* is a gap or a fork in such a log. The archive then no longer *continues*
-the earlier backups, so a new one is due at once.
+the earlier backups, so a new one is due at once. So it is if the schedule finds a corrupt segment when it
+reads the archive back, which it does at least hourly.
 
 `admin/archive_job.py` creates the schedule, whose `run_once` and `wait` are called in turn.
 
@@ -44,6 +45,7 @@ from statistics import median_high
 from shardkv.backup.archiving.archiver import QUERY_TIMEOUT_SECONDS, Archiver
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.history.archive import ArchivedGroup, segments_of
+from shardkv.backup.history.archive_check import ArchiveCheck
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.incidents import count_recoveries, find_incidents, has_replaced_entries
 from shardkv.backup.manifest import BackupError, Damaged, Manifest, manifest_name
@@ -54,7 +56,6 @@ from shardkv.backup.retention.incident_holds import Holds
 from shardkv.backup.source import wall_clocks
 from shardkv.backup.stores.clusters import GroupIdentity, groups_of
 from shardkv.backup.stores.store import Store, StoreFull, chunk_name
-from shardkv.client import AsyncShardClerk
 from shardkv.observe.collecting.backup_times import report_backup
 from shardkv.raft.protocol.messages import Term
 from shardkv.shardctrler.client import ControllerClient
@@ -83,13 +84,15 @@ class Schedule:
 
     def __post_init__(self) -> None:
         self._own: list[Manifest] = []  # This cluster's backups, as of the last read of the store.
-        self._has_foreign = False  # Whether the store also has backups of other clusters.
         self._current: Manifest | None = None
         self._current_at = 0.0  # The time of the current backup, by the event loop's clock.
         self._has_lost_writes = False  # Whether the current backup has entries that a recovery has replaced.
         # The archived terms when this process began its last backup. Their recoveries call for no further one.
         self._earlier_terms: dict[ArchivedGroup, Term] = {}
         self._verified = ""  # The last backup that was verified. It is read again only before a deletion.
+        self._archive_check = ArchiveCheck(self.store)
+        self._archive_error = ""  # The last corruption that it has found.
+        self._unarchived_after = ""  # The archive is corrupt after the backup with this id.
         self._corrupt = CorruptBackups(self.store)
         # The current backup was corrupt, so the next one must write its chunks again instead of reusing them.
         self._must_rewrite = False
@@ -102,6 +105,7 @@ class Schedule:
         """Make a backup if one is due, and prune. After any error, call it again."""
         self._seen_groups = self._group_summary()
         await self._read_store()
+        await self._verify_archive()
         try:
             await self._create_if_due()
         except BackupError as error:
@@ -175,6 +179,8 @@ class Schedule:
         # A corrupt backup is replaced at once, because the archive may not continue the one before it.
         if self._current is None or self._must_rewrite or self._has_lost_writes:
             return True
+        if self._current.id == self._unarchived_after:
+            return True
         age = asyncio.get_running_loop().time() - self._current_at
         return age >= self.every or not self.archiver.continues(self._current)
 
@@ -186,7 +192,6 @@ class Schedule:
         await self._corrupt.sync()
         ours = await self.controller.incarnations(QUERY_TIMEOUT_SECONDS)
         self._own = [manifest for manifest in manifests if not groups_of(manifest).isdisjoint(ours)]
-        self._has_foreign = len(self._own) < len(manifests)
         now_ms = await self._cluster_time_ms()
         self._current = None
         for manifest in self._own:  # The oldest comes first, so the latest suitable one wins.
@@ -222,12 +227,6 @@ class Schedule:
         return median_high(clocks)
 
     async def _create(self) -> None:
-        if self._has_foreign and not self._own and await self._is_cluster_empty():
-            # The cluster may be waiting for a restore, which would choose the empty backup as the newest.
-            raise BackupError(
-                f"{self.store.url} has backups of another cluster, and this one is empty: restore one of them, "
-                "write a key, or use a separate URL"
-            )
         began_at = asyncio.get_running_loop().time()
         earlier_breaks = dict(self.archiver.breaks)
         earlier_terms = self.archiver.last_terms
@@ -246,9 +245,18 @@ class Schedule:
         for line in (f"{self._current.id} shows {format_time(self._current.time_ms)}", *work.warnings):
             self.on_note(line)
 
-    async def _is_cluster_empty(self) -> bool:
-        async with AsyncShardClerk(self.controller.addresses, dialer=self.dialer) as clerk:
-            return not [key async for key in clerk.scan(limit=1, keys_only=True)]
+    async def _verify_archive(self) -> None:
+        """Read what was archived since the last call. If that is corrupt, a new backup becomes due."""
+        if self._current is None or self._is_due():
+            return
+        try:
+            await self._archive_check.verify(self._current)
+        except Damaged as error:
+            # If a new backup has not helped, further ones would only displace the older backups.
+            if str(error) != self._archive_error:
+                self._unarchived_after = self._current.id
+            self._archive_error = str(error)
+            self.on_note(f"the times after backup {self._current.id} may not be restorable: {error}")
 
     async def _verify(self, manifest: Manifest) -> None:
         """Read the whole backup back. If it is corrupt, remember that, and raise Damaged."""

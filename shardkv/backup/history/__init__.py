@@ -10,6 +10,7 @@ the group that held it last. The first six files follow that order. Begin with `
     consistent_cut.py   extends the cut until it divides no transaction and no migration
     last_holders.py     chooses the group from which each key range is restored
     recovery_window.py  computes the latest time to which a backup can be restored
+    archive_check.py    verifies the archive's objects after a backup
     incidents.py        finds the recoveries and lost groups, in which writes may have been lost
     last_freeze.py      finds the last migration whose target may have failed
     account_records.py  stores and reads each version of the users, quotas and revocations

@@ -78,17 +78,24 @@ async def write_record(store: Store, cluster: str, record: AccountRecord) -> str
     config = pb.Config(num=record.config_num, claims=claims)
     state = pb.ExportedState(format=EXPORT_FORMAT, accounts=record.accounts.encode(), config=config)
     digest, stored = store.pack(HEADER.pack(FORMAT, record.time_ms) + state.SerializeToString())
-    name = f"accounts/{cluster}/{record.config_num:016x}-{record.accounts.version:016x}-{digest}"
+    name = f"{_start_of_name(cluster, record.position)}-{digest}"
     await store.put(name, stored)
     return name
 
 
-async def list_records(store: Store, cluster: str) -> list[tuple[Position, str]]:
-    """The positions and names of the records of all clusters with this name, in order. Raises BackupError."""
+def _start_of_name(cluster: str, position: Position) -> str:
+    return f"accounts/{cluster}/{position.config_num:016x}-{position.version:016x}"
+
+
+async def list_records(store: Store, cluster: str, kept: Position | None = None) -> list[tuple[Position, str]]:
+    """The positions and names of the records of all clusters with this name, in order. Raises BackupError.
+
+    `kept` is a position from which no record has been pruned (`Store.all_names`).
+    """
     found = []
-    async for item in store.list(f"accounts/{cluster}/"):
-        config_num, version, _ = item.name.rpartition("/")[2].split("-")
-        found.append((Position(int(config_num, 16), int(version, 16)), item.name))
+    for name in await store.all_names(f"accounts/{cluster}/", _start_of_name(cluster, kept) if kept else ""):
+        config_num, version, _ = name.rpartition("/")[2].split("-")
+        found.append((Position(int(config_num, 16), int(version, 16)), name))
     return sorted(found)
 
 

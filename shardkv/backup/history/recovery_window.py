@@ -6,7 +6,8 @@ left, even if a part of that group's log is missing. `gaps` lists those periods,
 end a window.
 
 This reads the watermarks and the names of the segments, and single segments only at a gap or after `shardkv
-recover`. So it is cheap enough for `backup list`, but only a restore proves that every segment is intact.
+recover`. So it is cheap enough for `backup list`, but only `archive_check.py` proves that the segments are
+intact.
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ class RecoveryWindows:
         """The window's end in ms, or None if the archive does not go past the backup. Raises BackupError."""
         archived = await self.series_by_group(manifest.cluster)
         unarchived = groups_in(manifest) - archived.keys()
-        if not archived or (unarchived and not await self._had_left(unarchived, manifest)):
+        if not archived or (unarchived and not await self.had_left(unarchived, manifest)):
             return None
         groups = await self.groups_after(manifest)
         ends = {group: await self._checked_end_ms(group, manifest) for group in groups}
@@ -210,7 +211,7 @@ class RecoveryWindows:
             groups[group] = all_series
         return groups
 
-    async def _had_left(self, groups: Collection[ArchivedGroup], manifest: Manifest) -> bool:
+    async def had_left(self, groups: Collection[ArchivedGroup], manifest: Manifest) -> bool:
         """Whether these groups of a backup had left its shard map, and were only giving away their shards."""
         config = await read_config(self._store, manifest)
         members = {ArchivedGroup(each.gid, f"{each.incarnation:016x}") for each in config.groups}

@@ -13,6 +13,7 @@ cluster. Begin with `restore.py`:
     cluster_writer.py       locks the cluster's shards, writes the data, and reopens them
     restored_accounts.py    computes the users and quotas to restore
     put_back.py             copies only the keys that the cluster lacks
+    loss_points.py          chooses its times for --before-loss
     incident_times.py       dates the incidents in which writes may have been lost
     incident_advice.py      words the warnings about them
 """

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import groupby
 from math import inf
 
@@ -59,7 +60,8 @@ async def lay_out(
     AdminRefused and ControllerUnavailable.
     """
     config = await controller.query(None, OPTIONS.query_timeout_seconds)
-    slices = await measure_slices(config.in_order, data_in, ttls_in)
+    measure = partial(measure_slices, config.in_order, data_in, ttls_in)
+    slices = await measure(compresses=False)
     overview = await _overview(controller, dialer)
     config = overview.config
     if not slices or not config.groups:
@@ -69,7 +71,7 @@ async def lay_out(
     locks = await list_all_locks(controller, dialer, config)
     actual = _actual_owners(slices, mapped, locks)
     is_half_done = any(lock.fence.name == LAYOUT_RUN_NAME for _, lock in locks)
-    # The sizes are estimates. An earlier restore that has filled a disk shows that they are too low.
+    # An earlier restore that has filled a disk shows that the replicas do not compress the data in time.
     has_filled_disk = bool(locks) and any(status.space != "ENOUGH" for status in _replicas(overview))
 
     def fits(owners: Sequence[Gid]) -> bool:
@@ -80,6 +82,12 @@ async def lay_out(
         if advice := _advise_growth(disks, slices, owners):
             warn(f"disk space is tight, so replicas may restart, and the restore may fail. {advice}")
 
+    # Compressing the data takes time, so it is left out if every layout that may be used fits without it.
+    candidates = [disks.place([each.max_bytes for each in slices])]
+    if locks or (not fits(mapped) and await _is_prepared(controller, overview)):
+        candidates += [actual, mapped]
+    if not all(map(fits, candidates)):
+        slices = await measure(compresses=True)
     if locks and not is_half_done and fits(actual):
         warn_if_tight(actual)
         return  # An interrupted restore is repeated in its shards, so clients stay locked out.

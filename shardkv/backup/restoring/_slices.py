@@ -12,7 +12,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from functools import cache
 
-from shardkv.backup.restoring.cluster_writer import Pair, PairsIn, table_writer
+from shardkv.backup.restoring.cluster_writer import Pair, PairsIn, chunks_of, table_writer
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import Shard, shortest_separator
@@ -21,7 +21,6 @@ from shardkv.shardctrler.shard_map import Shard, shortest_separator
 SLICE_FRACTION = 1 / 256
 MIN_SLICE_BYTES = 16 << 10  # Less data than this does not show how well it compresses.
 SLICES_PER_LARGE_SHARD = 16  # A shard that the balancer would split has at least this many slices.
-SAMPLE_BYTES = 64 << 10  # This much of each slice is compressed, to estimate the size of all of it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,23 +28,29 @@ class Slice:
     """The data from `start` up to the next slice. A shard may begin at `start`."""
 
     start: bytes
-    min_bytes: int  # Its size on a disk once RocksDB has compressed it.
+    min_bytes: int  # Its size on a disk once RocksDB has compressed it, or `max_bytes` if that is not measured.
     max_bytes: int  # Its size before that.
 
 
-async def measure_slices(shards: Iterable[Shard], data_in: PairsIn, ttls_in: PairsIn) -> list[Slice]:
-    """Return the slices in key order. Each has data, and lies within one of `shards`."""
+async def measure_slices(
+    shards: Iterable[Shard], data_in: PairsIn, ttls_in: PairsIn, compresses: bool = True
+) -> list[Slice]:
+    """Return the slices in key order. Each has data, and lies within one of `shards`.
+
+    With `compresses`, all data is compressed, which takes about as long as writing it. A sample would not do,
+    because neighbouring values may compress very differently.
+    """
     slices: list[Slice] = []
     total_bytes = 0
     for shard in shards:
         for start, end, data_bytes in _divide(shard, data_in(shard.start, shard.end), total_bytes):
             await asyncio.sleep(0)  # The command must stay interruptible.
             total_bytes += data_bytes
-            ttl_bytes = sum(len(item) + len(record) for item, record in ttls_in(start, end))
-            stored_bytes = round(
-                data_bytes * _stored_ratio(data_in(start, end)) + ttl_bytes * _stored_ratio(ttls_in(start, end))
-            )
-            slices.append(Slice(start, max(1, stored_bytes), max(stored_bytes, data_bytes + ttl_bytes)))
+            plain_bytes = data_bytes + sum(len(item) + len(record) for item, record in ttls_in(start, end))
+            stored_bytes = plain_bytes
+            if compresses:
+                stored_bytes = _stored_bytes(data_in(start, end)) + _stored_bytes(ttls_in(start, end))
+            slices.append(Slice(start, max(1, stored_bytes), max(stored_bytes, plain_bytes)))
     return slices
 
 
@@ -76,27 +81,21 @@ def _slice_bytes(total_bytes: int) -> float:
     return min(wanted, BALANCER_OPTIONS.split_bytes / SLICES_PER_LARGE_SHARD)
 
 
-def _stored_ratio(pairs: Iterable[Pair]) -> float:
-    """The bytes that the first of these pairs take in a compressed table, for each of their own bytes."""
-    sample: dict[bytes, bytes] = {}
-    size = 0
-    for item, stored in pairs:
-        sample[item] = stored
-        size += len(item) + len(stored)
-        if size >= SAMPLE_BYTES:
-            break
-    return (_table_bytes(sample) - _table_overhead_bytes()) / size if sample else 0.0
+def _stored_bytes(pairs: Iterable[Pair]) -> int:
+    """The bytes that these pairs take in a compressed table."""
+    table_bytes = _table_bytes(pairs)
+    return table_bytes and table_bytes - _table_overhead_bytes()
 
 
-def _table_bytes(pairs: dict[bytes, bytes]) -> int:
+def _table_bytes(pairs: Iterable[Pair]) -> int:
     with closing(table_writer()) as writer:
-        writer.add(pairs)
+        for page, _ in chunks_of(pairs):
+            writer.add(dict(page))
         table = writer.finish()
-    assert table is not None, "there are pairs"
-    return len(table.data)
+    return len(table.data) if table is not None else 0
 
 
 @cache
 def _table_overhead_bytes() -> int:
-    """The size of a table's footer and properties, which is negligible in real tables, but not in a sample."""
-    return _table_bytes({b"d": b""})
+    """The size of a table's footer and properties, which is negligible in real tables, but not in a slice."""
+    return _table_bytes([(b"d", b"")])

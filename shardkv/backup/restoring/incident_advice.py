@@ -12,8 +12,8 @@ from contextlib import asynccontextmanager, suppress
 from itertools import groupby
 
 from shardkv.backup.history.archive import ArchivedGroup
-from shardkv.backup.manifest import BackupError, Manifest
-from shardkv.backup.restoring.incident_times import DatedIncident, Timeline, separate_failures
+from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring.incident_times import DatedIncident, Timeline
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint
 from shardkv.wire.util.text import format_time, plural
 
@@ -27,22 +27,6 @@ def describe(incidents: Sequence[DatedIncident]) -> str:
     if others:
         named.append(f"{plural(len(others), 'other group was', 'other groups were')} lost or recovered")
     return "; ".join(named)
-
-
-async def check_single_failure(
-    timeline: Timeline, incidents: Sequence[DatedIncident], backup: Manifest, command: str
-) -> None:
-    """Raise BackupError if several failures follow this backup, because only the operator can choose one."""
-    failures = separate_failures([each for each in incidents if each.backup == backup])
-    if len(failures) > 1:
-        choices = [
-            f"`--at {format_time(await timeline.time_before(each))}` ({describe(each)})" for each in failures
-        ]
-        raise BackupError(
-            f"{len(failures)} separate incidents follow backup {backup.id}, so --before-loss cannot choose. "
-            f"Run `{command}` with the time before one of them: {' or '.join(choices)}. An earlier time also "
-            "brings back the keys that were deleted on purpose since then"
-        )
 
 
 async def _incidents_until(

@@ -6,7 +6,6 @@
 
 No backup can be made while a group is down. So the incidents of one failure all follow the same backup, and
 are reported together. Their archives end at slightly different times, and a restore accepts only the earliest.
-A group that still ran after the others were repaired belongs to a later failure (`separate_failures`).
 
 A restore has no cluster to ask which groups were lost. It learns that from the shard map in the newest backup.
 A group that has departed since may have been lost, unless the archiver has read its log to the end.
@@ -48,14 +47,7 @@ class DatedIncident:
     has_kept_all: bool = False
     is_cut_short: bool = False  # Whether a gap hides writes that were archived after `before_ms`.
     is_behind_backup: bool = False  # Whether the archive continues a log that lacks entries of the backup.
-    # If the archive has not forked, `before_ms` may lie in the outage. This is then the last entry before it.
-    last_entry_ms: int | None = None
     removed_ms: int | None = None  # For a loss, a time by which the cluster had gone on without the group.
-
-    @property
-    def running_ms(self) -> int:
-        """The last time at which the group is known to have run before the incident."""
-        return self.before_ms if self.last_entry_ms is None else self.last_entry_ms
 
     @property
     def repaired_ms(self) -> int:
@@ -79,24 +71,6 @@ class DatedIncident:
     def may_surround(self, at_ms: int) -> bool:
         """Whether this time may lie between the end of the group's archive and the repair."""
         return self.before_ms < at_ms and (self.after_ms is None or at_ms < self.after_ms)
-
-
-def separate_failures(incidents: Sequence[DatedIncident]) -> list[list[DatedIncident]]:
-    """Group the incidents by failure, oldest first. A failure lasts until all of its groups are repaired."""
-    removals = [each.removed_ms for each in incidents if each.removed_ms]
-
-    def running_ms(incident: DatedIncident) -> int:
-        # All other groups must reply when a lost one is removed. So even an idle group has run at that time.
-        witnessed = [removed_ms for removed_ms in removals if removed_ms < (incident.after_ms or 0)]
-        return max([incident.running_ms, *witnessed])
-
-    failures: list[list[DatedIncident]] = []
-    for incident in sorted(incidents, key=running_ms):
-        if failures and any(running_ms(incident) < each.repaired_ms for each in failures[-1]):
-            failures[-1].append(incident)
-        else:
-            failures.append([incident])
-    return failures
 
 
 async def drained_groups(
@@ -169,7 +143,6 @@ class Timeline:
 
         old_end_ms = None  # The end of the series that the recovery has replaced, or will replace.
         first_index, after_ms = 0, None
-        segments: Sequence[Segment] = ()
         for series in all_series:
             if series.watermark is None:
                 continue
@@ -191,19 +164,7 @@ class Timeline:
         if part is not None and first_index <= part.last:
             return DatedIncident(incident, backup.time_ms, after_ms, is_behind_backup=True)
         before_ms = max(backup.time_ms, min(usable_ms, after_ms - 1))
-        last_entry_ms = max(backup.time_ms, min(before_ms, await self._last_entry_ms(segments, first_index)))
-        return DatedIncident(
-            incident, before_ms, after_ms, has_kept_all=after_ms <= usable_ms, last_entry_ms=last_entry_ms
-        )
-
-    async def _last_entry_ms(self, segments: Sequence[Segment], before: Index) -> int:
-        """The last timestamp before this index, or 0."""
-        for segment in reversed([each for each in segments if each.first < before]):
-            with suppress(Damaged):
-                for entry in reversed(await segment.entries(self._store)):
-                    if entry.index < before and (wall_ms := wall_ms_of(entry)):
-                        return wall_ms
-        return 0
+        return DatedIncident(incident, before_ms, after_ms, has_kept_all=after_ms <= usable_ms)
 
     async def _find_recovery(
         self, segments: Sequence[Segment], recovery: int, known_ms: int

@@ -52,11 +52,15 @@ async def put_back(
     ttls_in: Callable[[bytes, bytes], Iterator[tuple[bytes, int, int]]],
     dry_run: bool,
     on_progress: Callable[[int], None] = lambda size: None,
+    decided: set[bytes] | None = None,
 ) -> PutBackCounts:
     """Compare the `earlier` pairs with the cluster, and write those that are absent, unless `dry_run` is set.
 
     `ttls_in` yields the expiring keys of a range, each with its TTL in ms that remains now, and its fencing
     token (0 unless the key was a lock).
+
+    `decided` has the absent keys of which an earlier call has seen a newer value. Those are skipped, even if
+    that value has expired or was not written, and this call adds its own.
     """
     counts = PutBackCounts()
     while window := _next_batch(earlier):
@@ -66,11 +70,11 @@ async def put_back(
             if fencing_token and window.pop(key, None) is not None:
                 counts.locks += 1
         current = await clerk.multi_get(window) if window else {}
-        missing = [
-            key
-            for key, value in current.items()
-            if value is None and ttls_ms.get(key, MIN_TTL_MS) >= MIN_TTL_MS
-        ]
+        absent = [key for key, value in current.items() if value is None]
+        if decided is not None:
+            absent = [key for key in absent if key not in decided]
+            decided.update(absent)
+        missing = [key for key in absent if ttls_ms.get(key, MIN_TTL_MS) >= MIN_TTL_MS]
         counts.keys += len(window)
         counts.missing += len(missing)
         counts.other += sum(value not in (None, window[key]) for key, value in current.items())

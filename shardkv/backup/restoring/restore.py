@@ -127,8 +127,11 @@ class Restore:
             ArchivedGroup(gid, group_backup.incarnation): group_backup
             for gid, group_backup in manifest.all_groups()
         }
-        if archived.keys().isdisjoint(group_backups):
-            await self._check_own_archive(manifest, archived)
+        if archived and archived.keys().isdisjoint(group_backups):
+            raise BackupError(
+                f"the archive does not continue backup {manifest.id}, and may belong to another cluster that "
+                f"is also named {manifest.cluster!r}: choose the time of a backup"
+            )
         for name in sorted({*group_backups, *archived}):
             group_backup = group_backups.get(name)
             log_ms = failures_ms.get(name, at_ms)
@@ -156,22 +159,6 @@ class Restore:
         ranges = self._held_ranges(f"at {format_time(until)}")
         self._resolve_transactions(ranges, committed, manifest)
         return ranges
-
-    async def _check_own_archive(
-        self, manifest: Manifest, archived: Mapping[ArchivedGroup, Sequence[ArchivedGroup]]
-    ) -> None:
-        """Raise BackupError if these groups, of which the backup has none, are those of a namesake.
-
-        They may instead have replaced all of the backup's groups, but then they have joined after it.
-        """
-        for all_series in archived.values():
-            ends = await archive.read_ends(self._store, manifest.cluster, all_series)
-            watermark = ends[-1].watermark if ends else None
-            if watermark and not watermark.has_left and 0 < watermark.joined <= manifest.config_num:
-                raise BackupError(
-                    f"the archive does not continue backup {manifest.id}, and may belong to another cluster "
-                    f"that is also named {manifest.cluster!r}: choose the time of a backup"
-                )
 
     def is_drained(self, name: ArchivedGroup) -> bool:
         """Whether the rebuild shows that this group had left the map, and given away all of its shards."""

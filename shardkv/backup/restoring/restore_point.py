@@ -46,6 +46,8 @@ class RestorePoint:
     failures_ms: Mapping[ArchivedGroup, int | None] = field(default_factory=dict, hash=False)
     # The time that was chosen at first, if an `IncompleteCut` has moved `time_ms` back. Otherwise it is 0.
     requested_ms: int = 0
+    # For `put-back --before-loss`, whether the incident after this time has lost no archived write.
+    is_optional: bool = False
 
 
 async def choose_restore_point(

@@ -164,9 +164,10 @@ async def read_accounts(
     restored: RestoredAccounts | None = None
     groups = set(point.cluster.groups)
     unreadable: list[Damaged] = []  # No readable version has followed these records yet.
-    # The archiver's records may be many, so they are given by name, and read one at a time.
-    sources: list[tuple[Position, str | AccountRecord]] = [*await list_records(store, point.cluster.name)]
     backed_up = await _records_in_backups(store, point, warn)
+    kept = min((record.position for record in backed_up), default=None)
+    # The archiver's records may be many, so they are given by name, and read one at a time.
+    sources: list[tuple[Position, str | AccountRecord]] = [*await list_records(store, point.cluster.name, kept)]
     sources += [(record.position, record) for record in backed_up]
     for _, source in sorted(sources, key=itemgetter(0)):
         try:

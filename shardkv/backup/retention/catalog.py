@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from itertools import chain
@@ -30,6 +30,7 @@ from shardkv.backup.manifest import (
 )
 from shardkv.backup.release_0_1 import INCARNATION
 from shardkv.backup.retention.gc_lock import GcLock, acquire_gc_lock
+from shardkv.backup.retention.incident_holds import active_holds
 from shardkv.backup.retention.removal_notices import CHUNKS_PER_NOTICE, announcing_removal
 from shardkv.backup.stores.clusters import group_by_cluster, had_left_before
 from shardkv.backup.stores.encryption import check_store_key, require_unencrypted
@@ -47,9 +48,9 @@ async def scan(store: Store) -> tuple[list[Manifest], list[Damaged]]:
     await check_store_key(store, writing=False)
     manifests: list[Manifest] = []
     errors: list[Damaged] = []
-    for name in await _manifest_names(store):
+    for name in await manifest_names(store):
         try:
-            manifests.append(await _read_manifest(store, name))
+            manifests.append(await read_manifest(store, name))
         except Missing:
             pass  # The backup was just deleted.
         except Damaged as error:
@@ -65,8 +66,8 @@ async def list_backups(store: Store) -> list[Manifest]:
     return manifests
 
 
-async def _manifest_names(store: Store) -> list[str]:
-    return [item.name async for item in store.list("backups/")]
+async def manifest_names(store: Store) -> Sequence[str]:
+    return await store.all_names("backups/")
 
 
 async def find(store: Store, id: str) -> Manifest:
@@ -76,7 +77,7 @@ async def find(store: Store, id: str) -> Manifest:
         if not manifests:
             raise BackupError(f"{store.url}: there is no backup")
         return manifests[-1]
-    return await _read_manifest(store, await _existing_manifest_name(store, id))
+    return await read_manifest(store, await _existing_manifest_name(store, id))
 
 
 async def has_backup(store: Store, id: str) -> bool:
@@ -84,7 +85,7 @@ async def has_backup(store: Store, id: str) -> bool:
     await check_store_key(store, writing=False)
     if not id.replace("-", "").isalnum():
         raise BackupError(f"{id!r} is not the id of a backup: `shardkv backup list` shows the ids")
-    return manifest_name(id) in await _manifest_names(store)
+    return manifest_name(id) in await manifest_names(store)
 
 
 async def _existing_manifest_name(store: Store, id: str) -> str:
@@ -94,7 +95,7 @@ async def _existing_manifest_name(store: Store, id: str) -> str:
     return manifest_name(id)
 
 
-async def _read_manifest(store: Store, name: str) -> Manifest:
+async def read_manifest(store: Store, name: str) -> Manifest:
     data = await store.get(name)
     return Manifest.decode(
         f"{store.url}: {name}", data if store.key_id else require_unencrypted(store.url, name, data)
@@ -107,7 +108,7 @@ async def reading(store: Store, manifest: Manifest) -> AsyncIterator[None]:
     try:
         yield
     except Damaged:
-        if manifest_name(manifest.id) in await _manifest_names(store):
+        if manifest_name(manifest.id) in await manifest_names(store):
             raise
         raise BackupError(
             f"{store.url}: backup {manifest.id} was deleted while it was being read: `shardkv backup list` "
@@ -164,6 +165,20 @@ async def fetch_chunks(
             yield await waiting.pop(0)
     finally:
         await cancel_and_wait(*waiting)
+
+
+async def reason_to_keep(store: Store, id: str) -> str:
+    """Why deleting this backup would destroy the only copy of something, or "". Raises BackupError."""
+    if holds := (await active_holds(store)).get(id):
+        return f"backup {holds[0]}"
+    manifests, _ = await scan(store)
+    corrupt = {item.name.removeprefix("corrupt/") async for item in store.list("corrupt/")}
+    for cluster in await group_by_cluster(store, manifests):
+        ids = {manifest.id for manifest in cluster.backups}
+        if id in ids and not ids - corrupt - {id}:
+            which = "only backup" if len(ids) == 1 else "last usable backup"
+            return f"{id} is the {which} of cluster {cluster.label}, and the archive is of no use without one"
+    return ""
 
 
 async def delete(store: Store, id: str) -> tuple[int, int] | None:

@@ -12,8 +12,7 @@ deletion checks again before it continues, and a backup whose `pending/<id>` is 
 A schedule does not wait for a day: it removes a `pending/<id>` whose heartbeat has stopped. The heartbeat is a
 separate object, because a suspended backup that renewed the flag itself could recreate it, and miss its loss.
 
-A full store has no space for `cleaning/now`. Until it has, a deletion checks before every single removal that
-no backup has begun or ended.
+A deletion removes nothing without its lock. In a full store, `reserve.py` makes room for that.
 
 A store cannot make a removal depend on the lock. So a deletion that is suspended between a check and its
 removal still removes that one chunk. `removal_notices.py` keeps new backups from needing it.
@@ -30,7 +29,8 @@ from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
 
 from shardkv.backup.manifest import BackupError, Missing
-from shardkv.backup.stores.store import ObjectInfo, Store, StoreFull
+from shardkv.backup.retention.reserve import write_with_reserve
+from shardkv.backup.stores.store import ObjectInfo, Store
 from shardkv.wire.util import platform
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -47,9 +47,7 @@ WAIT_TIMEOUT_SECONDS = 600.0  # A run fails after waiting this long for a deleti
 HEARTBEAT_POLL_SECONDS = 1.0  # A schedule reads the heartbeats of pending backups at this interval.
 # The content of a `pending/<id>`. Versions before 0.9 write another one, and have no heartbeat.
 HAS_HEARTBEAT = b"has a heartbeat"
-VERIFY_ADVICE = (
-    "If the store was full, or an older version made a backup meanwhile, run `shardkv backup verify`"
-)
+VERIFY_ADVICE = "If an older version made a backup meanwhile, run `shardkv backup verify`"
 SPACE_ADVICE = "The next deletion of a backup frees the remaining space"
 WAITING_NOTE = f"waiting for a deletion to end ({STALE_SECONDS:.0f} s if it was killed or suspended)"
 
@@ -181,15 +179,13 @@ class GcLock:
         self._renewals = 0
         self._renewed_at = 0.0  # The time of the last renewal, by `boot_time`.
         self.value = b""  # The content of the lock object while this run holds it.
-        self._lacks_space = False  # The store has had no space for the lock object so far.
         self._known_manifests: set[str] = set()
 
     async def acquire(self) -> None:
-        try:
-            while not await self._store.put_new(LOCK_NAME, self.next_value()):
-                await _wait_for_release(self._store, LOCK_NAME, WAIT_TIMEOUT_SECONDS)
-        except StoreFull:
-            self._lacks_space = True
+        while not await write_with_reserve(
+            self._store, lambda: self._store.put_new(LOCK_NAME, self.next_value())
+        ):
+            await _wait_for_release(self._store, LOCK_NAME, WAIT_TIMEOUT_SECONDS)
 
     def next_value(self) -> bytes:
         """Return a new value for the lock object. Waiters detect a renewal by the changed value."""
@@ -204,20 +200,12 @@ class GcLock:
 
     async def check(self) -> None:
         """Renew the lock if that is due. Call this before each removal. Raises BackupError if it is lost."""
-        if self._lacks_space:
-            with contextlib.suppress(StoreFull):
-                self._lacks_space = not await self._store.put_new(LOCK_NAME, self.next_value())
-            await self._check_no_backup_has_run()
-        elif platform.boot_time() - self._renewed_at >= RENEW_SECONDS:
+        if platform.boot_time() - self._renewed_at >= RENEW_SECONDS:
             await self._renew()
 
     async def check_no_new_backup(self) -> None:
         """Raise BackupError if a backup has begun without waiting for this lock. This needs no clock."""
-        if not await self.is_held():
-            await self._check_no_backup_has_run()
-
-    async def _check_no_backup_has_run(self) -> None:
-        if await self._has_backup_started():
+        if not await self.is_held() and await self._has_backup_started():
             raise self._error(f"a backup has started during this deletion. {VERIFY_ADVICE}")
 
     async def _renew(self) -> None:
@@ -225,7 +213,7 @@ class GcLock:
             raise self._error(
                 f"this deletion was suspended, and another run has started meanwhile. {VERIFY_ADVICE}"
             )
-        await self._store.put(LOCK_NAME, self.next_value())
+        await write_with_reserve(self._store, lambda: self._store.put(LOCK_NAME, self.next_value()))
         # A renewal is not atomic, so a backup may have stopped waiting between its read and its write. All
         # removals so far were made under the lock, but the next one could hit that backup.
         if await self._has_backup_started():
@@ -248,7 +236,7 @@ class GcLock:
         return BackupError(f"{self._store.url}: {cause}. {SPACE_ADVICE}")
 
     async def _list_manifests(self) -> set[str]:
-        return {item.name async for item in self._store.list("backups/")}
+        return set(await self._store.all_names("backups/"))
 
 
 @contextlib.asynccontextmanager

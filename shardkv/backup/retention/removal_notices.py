@@ -20,10 +20,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import AsyncIterator, Iterable, Set
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from shardkv.backup.stores.store import Store, StoreFull
+from shardkv.backup.retention.reserve import write_with_reserve
+from shardkv.backup.stores.store import Store
 
 NOTICE_PREFIX = "cleaning/removing-"
 # With these two, a notice's file name stays within the 143 bytes that even eCryptfs allows.
@@ -39,8 +40,7 @@ async def announcing_removal(store: Store, chunk_names: Iterable[str]) -> AsyncI
     """Make backups that begin within the context avoid these chunks. Raises BackupError."""
     starts = [name.rpartition("/")[2][:DIGEST_DIGITS] for name in chunk_names]
     notice = f"{NOTICE_PREFIX}{secrets.token_hex(4)}-{'-'.join(starts)}"
-    with suppress(StoreFull):  # Only removals can make room, so they must then rely on their checks alone.
-        await store.plain.put(notice, b"")
+    await write_with_reserve(store, lambda: store.plain.put(notice, b""))
     unconfirmed_before = store.plain.unconfirmed_deletions
     yield  # After an error the notice stays too, because a removal may still be in flight.
     if store.plain.unconfirmed_deletions == unconfirmed_before:

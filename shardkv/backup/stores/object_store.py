@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -59,6 +60,33 @@ CHECKSUM_REQUIRED = re.compile(r"status code: 400\b.*<Error\b.*(Content-?MD5|che
 
 class ChecksumRequired(BackupError):
     """The store has rejected an upload for its missing or unsuitable checksum."""
+
+
+class _OutageDeadline:
+    """The time until which one call is retried. The time in which a listing makes progress does not count."""
+
+    def __init__(self) -> None:
+        self._now = asyncio.get_running_loop().time
+        self._last_event_at = self._now()
+        self._deadline = inf  # It is set by the first failure of an outage.
+        self._pages = self._max_pages = 0  # The pages of the present attempt, and of the longest one.
+
+    def on_attempt(self) -> None:
+        self._last_event_at, self._pages = self._now(), 0
+
+    def on_page(self) -> None:
+        self._pages += 1
+        if self._pages > self._max_pages:
+            self._deadline, self._max_pages = inf, self._pages
+        else:
+            # A retry repeats the earlier pages. If they ended the outage, a bad page would be tried for ever.
+            self._deadline += self._now() - self._last_event_at
+        self._last_event_at = self._now()
+
+    def may_retry(self) -> bool:
+        """Call this after a failure."""
+        self._deadline = min(self._deadline, self._now() + OUTAGE_SECONDS)
+        return self._now() <= self._deadline
 
 
 class ObjectStore(Store):
@@ -151,14 +179,14 @@ class ObjectStore(Store):
         return await super().delete_some(names)
 
     async def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
-        async def list_all() -> list[Any]:
-            return [item async for page in obstore.list(self._inner, prefix) for item in page]
+        found: dict[str, ObjectInfo] = {}
 
-        for item in await self._request(prefix, "not listed", list_all):
-            if is_backup_object(item["path"]):
-                yield ObjectInfo(item["path"], item["size"], item["last_modified"])
-            else:
-                self.foreign.add(item["path"])
+        def add(item: Any) -> None:
+            found[item["path"]] = ObjectInfo(item["path"], item["size"], item["last_modified"])
+
+        await self._visit_objects(prefix, add)
+        for info in found.values():
+            yield info
 
     async def directories(self, prefix: str) -> set[str]:
         listed = await self._request(
@@ -168,16 +196,23 @@ class ObjectStore(Store):
         return {path.rpartition("/")[2] for path in listed["common_prefixes"]}
 
     async def visit_names(self, prefix: str, visit: Callable[[str], None], offset: str = "") -> None:
+        await self._visit_objects(prefix, lambda item: visit(item["path"]), offset)
+
+    async def _visit_objects(self, prefix: str, visit: Callable[[Any], None], offset: str = "") -> None:
+        deadline = _OutageDeadline()
+
         # A retry starts again at `offset`, because not every store lists in order.
         async def visit_all() -> None:
+            deadline.on_attempt()
             async for page in obstore.list(self._inner, prefix, offset=offset or None):
+                deadline.on_page()
                 for item in page:
                     if is_backup_object(item["path"]):
-                        visit(item["path"])
+                        visit(item)
                     else:
                         self.foreign.add(item["path"])
 
-        await self._request(prefix, "not listed", visit_all)
+        await self._request(prefix, "not listed", visit_all, deadline)
 
     async def first_name_after(self, prefix: str, offset: str) -> str:
         async def read_first() -> str:
@@ -209,10 +244,12 @@ class ObjectStore(Store):
                 )
         return len(names)
 
-    async def _request(self, name: str, what: str, work: Callable[[], Awaitable[T]]) -> T:
+    async def _request(
+        self, name: str, what: str, work: Callable[[], Awaitable[T]], deadline: _OutageDeadline | None = None
+    ) -> T:
         """Run a request, with retries during an outage. Raises BackupError, or one of MISSING and EXISTS."""
-        loop = asyncio.get_running_loop()
-        started_at, has_notified = loop.time(), False
+        deadline = deadline or _OutageDeadline()
+        has_notified = False
         while True:
             try:
                 result = await work()
@@ -233,7 +270,7 @@ class ObjectStore(Store):
                 is_transient = is_requested or (
                     isinstance(error, GenericError) and not PERMANENT_ERROR.search(str(error))
                 )
-                if not (is_transient and self._has_replied) or loop.time() - started_at > OUTAGE_SECONDS:
+                if not (is_transient and self._has_replied) or not deadline.may_retry():
                     raise BackupError(message) from None
             if not has_notified:
                 self.on_wait(f"{message}. Trying again for {OUTAGE_SECONDS / 60:.0f} minutes")

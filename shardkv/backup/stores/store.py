@@ -11,6 +11,7 @@ A store has these objects:
     cleaning/removing-…     chunks that a deletion is about to remove (removal_notices.py)
     holds/<incident>.json   a backup that the schedule keeps after a recovery or a loss (holds.py)
     corrupt/<id>            a backup that has failed its verification (corrupt_backups.py)
+    shardkv-reserve         room for the lock and the notices of a deletion in a full store (reserve.py)
     encryption.json         the id of the key, if the other objects are encrypted (encryption.py)
 
     archive/<cluster>/<gid>-<incarnation>/<first>-<last>-<digest>   entries first to last of a group's log
@@ -164,6 +165,20 @@ class Store(ABC):
     async def first_name_after(self, prefix: str, offset: str) -> str:
         """The first name of a listing from `offset`. Empty if there is none, or the store ignores offsets."""
         return ""
+
+    async def all_names(self, prefix: str, offset: str = "") -> Sequence[str]:
+        """The names below a prefix, even if the store ends its listing early (`ObjectStore.check_listing`).
+
+        This lists again from the last name for as long as another follows it. A long run of deleted objects
+        still hides the later ones, so `offset` may name a place behind that.
+        """
+        names = {item.name async for item in self.list(prefix)}
+        for start in (max(names, default=""), offset):
+            while start and await self.first_name_after(prefix, start) > start:
+                await self.visit_names(prefix, names.add, start)
+                last = max(names, default="")
+                start = last if last > start else ""
+        return sorted(names)
 
     async def check_listing(self, prefix: str, last_name: str) -> int:
         """Raise BackupError if a listing ends before its last object. Returns how many names the check read."""

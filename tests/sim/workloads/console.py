@@ -7,6 +7,7 @@ loop does that work. One of the two threads always waits for the other, so a run
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from queue import SimpleQueue
 from threading import Thread
 from typing import Any
@@ -42,6 +43,7 @@ class Console:
         command = Thread(target=lambda: handed.put(runner.invoke(main, arguments)), daemon=True)
         with (
             mock.patch.object(session, "run_async", run_on_world_loop),
+            mock.patch("shardkv.cli.restore_options.start_cleaner", nullcontext),  # It would be a real process.
             mock.patch.object(session, "TcpDialer", return_value=SimDialer(self.world.network, "console:1")),
         ):
             command.start()
