@@ -467,8 +467,8 @@ class TransactionBuffer:
 
     @property
     def needs_commit(self) -> bool:
-        """Whether the servers must apply or validate anything. No server has confirmed a required lock yet."""
-        return self.has_writes or bool(self.required) or not self.is_single_read
+        """Whether the servers must apply or validate anything. No read confirms a lock or a condition."""
+        return self.has_writes or bool(self.required or self.conditions.expected) or not self.is_single_read
 
     @property
     def is_single_read(self) -> bool:

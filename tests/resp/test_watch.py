@@ -98,6 +98,17 @@ async def test_the_commit_itself_validates_the_touches(world):
 
 
 @in_world(**SMALL)
+async def test_a_transaction_without_a_write_notices_a_touch_too(world):
+    client, other = await two_clients(world)
+    for commands in ([], ["PING"], ["GET a"], ["DEL a", "GET a"], ["SET a 1 XX"]):
+        await client("WATCH", "a")
+        assert await execute(client, *commands) != ABORTED
+        await client("WATCH", "a")
+        await other.pipeline([["SET", "a", 1], ["DEL", "a"]])
+        assert await execute(client, *commands) == ABORTED, commands
+
+
+@in_world(**SMALL)
 async def test_versions_do_not_lower_the_limit_of_a_transaction(world):
     client, other = await two_clients(world)
     await client("MSET", "a", 1, "b", 1)
