@@ -329,7 +329,7 @@ class ChangesLost(ShardKVError):
 
 
 class UndoConflict(ShardKVError):
-    """An `undo` with `strict=True` wrote nothing, because a key was written later or has lost its TTL."""
+    """An `undo` cannot revert whole transactions. Its message names the keys that are in the way."""
 
 
 class ClerkClosed(ShardKVError):

@@ -690,7 +690,31 @@ class ClockReading(_message.Message):
     def __init__(self, term: _Optional[int] = ..., clock_ms: _Optional[int] = ..., wall_ms: _Optional[int] = ..., majority_ms: _Optional[int] = ...) -> None: ...
 
 class ChangeRow(_message.Message):
-    __slots__ = ("wall_ms", "keys", "values", "deletions", "versions", "previous", "start", "end", "shard", "epoch", "target", "previous_ttls")
+    __slots__ = ("wall_ms", "keys", "values", "deletions", "versions", "previous", "start", "end", "shard", "epoch", "target", "previous_ttls", "transactions", "transaction_ids", "ttl_changes")
+    class Transaction(_message.Message):
+        __slots__ = ("id", "start", "end")
+        ID_FIELD_NUMBER: _ClassVar[int]
+        START_FIELD_NUMBER: _ClassVar[int]
+        END_FIELD_NUMBER: _ClassVar[int]
+        id: int
+        start: bytes
+        end: bytes
+        def __init__(self, id: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
+    class TtlChange(_message.Message):
+        __slots__ = ("key", "version", "after", "previous_ttl", "transaction", "value_bytes")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VERSION_FIELD_NUMBER: _ClassVar[int]
+        AFTER_FIELD_NUMBER: _ClassVar[int]
+        PREVIOUS_TTL_FIELD_NUMBER: _ClassVar[int]
+        TRANSACTION_FIELD_NUMBER: _ClassVar[int]
+        VALUE_BYTES_FIELD_NUMBER: _ClassVar[int]
+        key: bytes
+        version: int
+        after: int
+        previous_ttl: int
+        transaction: int
+        value_bytes: int
+        def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., after: _Optional[int] = ..., previous_ttl: _Optional[int] = ..., transaction: _Optional[int] = ..., value_bytes: _Optional[int] = ...) -> None: ...
     WALL_MS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
@@ -703,6 +727,9 @@ class ChangeRow(_message.Message):
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_TTLS_FIELD_NUMBER: _ClassVar[int]
+    TRANSACTIONS_FIELD_NUMBER: _ClassVar[int]
+    TRANSACTION_IDS_FIELD_NUMBER: _ClassVar[int]
+    TTL_CHANGES_FIELD_NUMBER: _ClassVar[int]
     wall_ms: int
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     values: _containers.RepeatedScalarFieldContainer[bytes]
@@ -715,10 +742,13 @@ class ChangeRow(_message.Message):
     epoch: int
     target: Peer
     previous_ttls: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, wall_ms: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., previous: _Optional[_Iterable[bytes]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., shard: _Optional[int] = ..., epoch: _Optional[int] = ..., target: _Optional[_Union[Peer, _Mapping]] = ..., previous_ttls: _Optional[_Iterable[int]] = ...) -> None: ...
+    transactions: _containers.RepeatedCompositeFieldContainer[ChangeRow.Transaction]
+    transaction_ids: _containers.RepeatedScalarFieldContainer[int]
+    ttl_changes: _containers.RepeatedCompositeFieldContainer[ChangeRow.TtlChange]
+    def __init__(self, wall_ms: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., previous: _Optional[_Iterable[bytes]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., shard: _Optional[int] = ..., epoch: _Optional[int] = ..., target: _Optional[_Union[Peer, _Mapping]] = ..., previous_ttls: _Optional[_Iterable[int]] = ..., transactions: _Optional[_Iterable[_Union[ChangeRow.Transaction, _Mapping]]] = ..., transaction_ids: _Optional[_Iterable[int]] = ..., ttl_changes: _Optional[_Iterable[_Union[ChangeRow.TtlChange, _Mapping]]] = ...) -> None: ...
 
 class ChangeLogState(_message.Message):
-    __slots__ = ("rule", "coverage", "base", "base_wall_ms", "minute", "minute_ms", "slices", "terms", "arrivals", "peak_wall_ms")
+    __slots__ = ("rule", "coverage", "base", "base_wall_ms", "minute", "minute_ms", "slices", "terms", "arrivals", "peak_wall_ms", "detailed_from_ms")
     class Coverage(_message.Message):
         __slots__ = ("prefix", "index", "wall_ms")
         PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -775,6 +805,7 @@ class ChangeLogState(_message.Message):
     TERMS_FIELD_NUMBER: _ClassVar[int]
     ARRIVALS_FIELD_NUMBER: _ClassVar[int]
     PEAK_WALL_MS_FIELD_NUMBER: _ClassVar[int]
+    DETAILED_FROM_MS_FIELD_NUMBER: _ClassVar[int]
     rule: bytes
     coverage: _containers.RepeatedCompositeFieldContainer[ChangeLogState.Coverage]
     base: int
@@ -785,4 +816,5 @@ class ChangeLogState(_message.Message):
     terms: _containers.RepeatedCompositeFieldContainer[ChangeLogState.TermStart]
     arrivals: _containers.RepeatedCompositeFieldContainer[ChangeLogState.Arrival]
     peak_wall_ms: int
-    def __init__(self, rule: _Optional[bytes] = ..., coverage: _Optional[_Iterable[_Union[ChangeLogState.Coverage, _Mapping]]] = ..., base: _Optional[int] = ..., base_wall_ms: _Optional[int] = ..., minute: _Optional[int] = ..., minute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[_Union[ChangeLogState.Slice, _Mapping]]] = ..., terms: _Optional[_Iterable[_Union[ChangeLogState.TermStart, _Mapping]]] = ..., arrivals: _Optional[_Iterable[_Union[ChangeLogState.Arrival, _Mapping]]] = ..., peak_wall_ms: _Optional[int] = ...) -> None: ...
+    detailed_from_ms: int
+    def __init__(self, rule: _Optional[bytes] = ..., coverage: _Optional[_Iterable[_Union[ChangeLogState.Coverage, _Mapping]]] = ..., base: _Optional[int] = ..., base_wall_ms: _Optional[int] = ..., minute: _Optional[int] = ..., minute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[_Union[ChangeLogState.Slice, _Mapping]]] = ..., terms: _Optional[_Iterable[_Union[ChangeLogState.TermStart, _Mapping]]] = ..., arrivals: _Optional[_Iterable[_Union[ChangeLogState.Arrival, _Mapping]]] = ..., peak_wall_ms: _Optional[int] = ..., detailed_from_ms: _Optional[int] = ...) -> None: ...

@@ -38,7 +38,7 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient,
 from shardkv.shardctrler.locating.shard_search import ask_groups
 from shardkv.shardctrler.shard_map import Config, Gid, Group, Retention
 from shardkv.wire.kv.history import LAST_ENTRY as LAST_ENTRY
-from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, LoggedChange
+from shardkv.wire.kv.history import NOT_COVERED, Detail, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.loggers import logger_of
@@ -143,6 +143,8 @@ class _GroupLog:
 class HistoryPager:
     """The state of one listing. Its coroutines run on the clerk's event loop."""
 
+    _detail = Detail.NONE
+
     def __init__(self, span: Span, since: datetime | float, allows_gaps: bool) -> None:
         self._span = span
         self._since_ms = to_wall_ms(since)
@@ -171,7 +173,7 @@ class HistoryPager:
             # The merge pauses when a log needs its next page, which may begin with the lowest version.
             if not self._logs or not all(log.changes for log in self._logs):
                 return found
-            first = min(self._logs, key=lambda log: log.changes[0].version)
+            first = min(self._logs, key=lambda log: log.changes[0].order)
             found.append(self._to_change(first.gid, first.changes.popleft()))
 
     def _on_page(self, gid: Gid, page: HistoryPage) -> None:
@@ -179,7 +181,7 @@ class HistoryPager:
 
     def _to_change(self, gid: Gid, logged: LoggedChange) -> PastChange:
         """Convert a change from the log of this group."""
-        version, wall_ms, key, value, previous, _ = logged
+        version, wall_ms, key, value, previous, *_ = logged
         is_known = previous != UNKNOWN_PREVIOUS
         return PastChange(key, to_datetime(wall_ms), version, value, unpack_previous(previous), is_known)
 
@@ -219,7 +221,9 @@ class HistoryPager:
     async def _plan_with(self, config: Config, min_num: int, calls: GroupCalls, deadline: float) -> Plan:
         """The groups reply only once they have learned configuration `min_num`."""
         joins = [(group.gid, group.joined) for group in config.groups.values()]
-        request = HistoryRequest(self._span, self._since_ms, min_num, joins, after_version=0)
+        request = HistoryRequest(
+            self._span, self._since_ms, min_num, joins, after_version=0, detail=self._detail
+        )
         return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)
 
     async def _read(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> None:

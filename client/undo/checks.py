@@ -1,75 +1,42 @@
-"""The errors and warnings of an undo that cannot revert everything. This module is pure.
-
-The change log does not say which writes belong to one transaction. So whenever an undo reverts some keys and
-leaves others, it may revert only a part of a transaction.
-"""
+"""The errors of an undo whose change log lacks something, and how errors name keys. This module is pure."""
 
 from __future__ import annotations
 
-from shardkv.client.errors import ChangesLost, UndoConflict
+from collections.abc import Iterable
+
+from shardkv.client.errors import ChangesLost
 from shardkv.client.requests import quoted, watch_range
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.shardctrler.shard_map import Retention
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util.text import plural
 
-NAMED_KEYS = 3  # An error names this many keys for each cause.
-# A strict undo does not begin if any key has one of these outcomes.
-CONFLICTS = {
-    UndoOutcome.WRITTEN_LATER: "would be skipped as written later",
-    UndoOutcome.MADE_PERMANENT: "cannot be reverted safely after being made permanent",
-}
+NAMED_KEYS = 10  # An error names this many keys for each cause.
+NO_DETAILS_WARNING = (
+    f"the period begins before feature level {Feature.COMPLETE_ROWS.level}, so the log lacks its changes of "
+    "TTLs, and does not say which transactions wrote other keys too. Those are not reverted"
+)
 
 
-def check_no_conflict(found: UndoResult[bytes], written_back: int) -> None:
-    """Raise UndoConflict if any of these keys was written after the period, or has lost its TTL."""
-    causes = [
-        f"{_name_keys(found, outcome)} {reason}"
-        for outcome, reason in CONFLICTS.items()
-        if found.counts[outcome]
-    ]
-    advice = "To go on anyway"
-    if written_back and (found.counts[UndoOutcome.RESTORED] or found.counts[UndoOutcome.DELETED]):
-        causes.append(f"{plural(written_back, 'key is', 'keys are')} as before only because of a later write")
-        advice += ", or to continue an interrupted undo"
-    if not causes:
-        return
-    if not found.counts[UndoOutcome.MADE_PERMANENT]:
-        advice = f"To revert later writes too, give a later --until. {advice}"
-    raise UndoConflict(
-        f"nothing was written, because {', and '.join(causes)}, so a transaction could be reverted only in "
-        f"part. {advice}, leave out --strict (in Python, `strict`)"
-    )
+class KeyNames:
+    """A count of keys, and the names of the first few."""
 
+    def __init__(self, names: Iterable[str] = (), count: int = 0) -> None:
+        self._names = list(names)
+        self._count = count
 
-def added_ttl_warning(count: int) -> str:
-    return (
-        f"{plural(count, 'permanent key gets its', 'permanent keys get their')} earlier TTL again. If a later "
-        "`expire` had removed that TTL, repeat that call"
-    )
+    def add(self, name: str) -> None:
+        self.extend(KeyNames([name], 1))
 
+    def extend(self, other: KeyNames) -> None:
+        self._names += other._names[: NAMED_KEYS - len(self._names)]
+        self._count += other._count
 
-def transaction_warnings(result: UndoResult[bytes], written_back: int) -> list[str]:
-    """Say why a transaction may be reverted only in part.
-
-    `written_back` counts the keys that a later write has returned to their earlier state.
-    """
-    counts = result.counts
-    reverted = counts[UndoOutcome.RESTORED] + counts[UndoOutcome.DELETED]
-    skipped = sum(counts[each] for each in (*CONFLICTS, UndoOutcome.UNKNOWN_VALUE, UndoOutcome.UNKNOWN_TTL))
-    warnings = []
-    if skipped and (reverted or written_back):
-        warnings.append(
-            f"{plural(skipped, 'key is', 'keys are')} skipped. If a transaction wrote both a skipped key and "
-            "a reverted one, only a part of it is undone. Check the skipped keys"
-        )
-    if written_back and reverted:
-        warnings.append(
-            f"{plural(written_back, 'key is', 'keys are')} as before only because of a later write. Unless an "
-            "earlier undo made that write, a transaction may be reverted only in part"
-        )
-    return warnings
+    def __str__(self) -> str:
+        more = ", …" if self._count > len(self._names) else ""
+        return f"{plural(self._count, 'key')} ({', '.join(self._names)}{more})"
 
 
 def check_gap(gap: str, span: Span, retention: Retention, is_partial: bool) -> str:
@@ -112,8 +79,5 @@ def _incomplete(cause: str) -> ChangesLost:
     )
 
 
-def _name_keys(found: UndoResult[bytes], outcome: UndoOutcome) -> str:
-    count = found.counts[outcome]
-    names = ", ".join(map(quoted, found.keys[outcome][:NAMED_KEYS]))
-    more = ", …" if count > NAMED_KEYS else ""
-    return f"{plural(count, 'key')} ({names}{more})"
+def _name_keys(found: UndoResult[bytes], outcome: UndoOutcome) -> KeyNames:
+    return KeyNames(map(quoted, found.keys[outcome][:NAMED_KEYS]), found.counts[outcome])

@@ -22,7 +22,7 @@ from shardkv.client.change_history.pager import (
     to_wall_ms,
 )
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.kv.history import HistoryPage, LoggedChange, PreviousTtl
+from shardkv.wire.kv.history import Detail, HistoryPage, LoggedChange, LoggedTransaction, PreviousTtl
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util.text import format_time
 
@@ -35,14 +35,20 @@ class BadPeriod(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class TimedChange(PastChange[bytes, bytes]):
-    """A change with the lifetime of its previous value."""
+    """A change with the lifetime of its previous value. See `LoggedChange` for its other fields."""
 
+    wall_ms: int = 0
+    transaction: int = 0
+    kept_version: int = 0
+    kept_bytes: int = 0
     previous_ttl: int = PreviousTtl.UNKNOWN
     deadline: float | None = None  # When that value would expire, by the clerk's monotonic clock.
 
 
 class UndoPager(HistoryPager):
     """A listing of `TimedChange`s. It continues past `until`, because later writes must be spared."""
+
+    _detail = Detail.FULL
 
     def __init__(
         self, span: Span, since: datetime | float, until: datetime | float | None, allows_gaps: bool
@@ -63,6 +69,17 @@ class UndoPager(HistoryPager):
         self._clocks: dict[Gid, tuple[int, float]] = {}
         self._groups_with_ttls: set[Gid] = set()  # The logs that have begun to record previous TTLs.
         self._newest_date = self._since  # The latest date of a listed change, except for those after `until`.
+        self._transactions: list[LoggedTransaction] = []
+        self.is_detailed = True  # Whether each log so far has all transactions and TTL changes of the period.
+
+    def take_transactions(self) -> list[LoggedTransaction]:
+        """The transactions of the pages that were read since the last call."""
+        taken, self._transactions = self._transactions, []
+        return taken
+
+    def period_ms(self) -> range:
+        """The wall times that are reverted. See `end_of_period`."""
+        return range(self._since_ms, to_wall_ms(self.end_of_period()) + 1)
 
     def end_of_period(self) -> datetime:
         """Return `until`, but at most the start of the run. Call it after the first page. Raises BadPeriod.
@@ -79,8 +96,8 @@ class UndoPager(HistoryPager):
             raise _in_future("ends", until, start)
         return min(until, start)
 
-    def clock_warning(self) -> str:
-        """A warning if changes are dated after the run's start, or else "". Call it after the last page.
+    def clock_fault(self) -> str:
+        """An explanation if changes are dated after the run's start, or else "". Call it after the last page.
 
         The listing ends at that start, so a clock has then stepped back, as it does if a new leader's is
         behind. Such a change may be the mistake, or much older. Reverting it would be a guess.
@@ -99,6 +116,8 @@ class UndoPager(HistoryPager):
     def _on_page(self, gid: Gid, page: HistoryPage) -> None:
         wall_ms = page.now_ms or to_wall_ms(time.time())  # A server of 0.8 does not send its time.
         self._clocks.setdefault(gid, (wall_ms, asyncio.get_running_loop().time()))
+        self._transactions += page.transactions
+        self.is_detailed &= page.detailed_from_ms <= self._since_ms
 
     def _to_change(self, gid: Gid, logged: LoggedChange) -> TimedChange:
         deadline = None
@@ -119,6 +138,10 @@ class UndoPager(HistoryPager):
             value=plain.value,
             previous=plain.previous,
             is_previous_known=plain.is_previous_known,
+            wall_ms=logged.wall_ms,
+            transaction=logged.transaction,
+            kept_version=logged.kept_version,
+            kept_bytes=logged.kept_bytes,
             previous_ttl=self._previous_ttl(gid, logged),
             deadline=deadline,
         )

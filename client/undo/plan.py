@@ -1,130 +1,149 @@
-"""The plan of an undo: one record per changed key, in a temporary SQLite database.
-
-An undo (`api.py`) returns keys to their state before a *period*, in which somebody made a mistake. A key's
-first change in the period supplies that state, and its last logged change the version that it should have now:
-
-    in the period   "a" -> "b", version 7     previous = "a"
-    in the period   "b" -> "c", version 8     version = 8
-    after it        "c" -> "d", version 9     version = 9, and is_written_later, so `rules.py` spares the key
+"""The plan of an undo: a record for each changed key (`records.py`), in a temporary SQLite database.
 
 The history is read once, before the first write. A second pass could not be relied on, because the undo's own
 writes may push the mistake out of a full log. SQLite keeps `CACHE_KB` in memory, and spills the remainder to a
 file that only this user can read, and that disappears with the process.
+
+The changes are folded only when all have been read, because a cross-group transaction counts at the time of its
+last vote (`shardkv/state/change_details.py`), which may be listed after its first change.
+
+The transactions of the period link their keys, and a *unit* is a connected component of that graph. After the
+transfers from a to b and from b to c, all three keys form a unit. Reverting whole units reverts whole
+transactions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from array import array
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
-from datetime import datetime
-from itertools import starmap
-from typing import TYPE_CHECKING, NamedTuple
+from itertools import groupby
+from operator import attrgetter
+from typing import TYPE_CHECKING
 
-from shardkv.client.legacy import MIN_FENCE
 from shardkv.client.undo.pager import TimedChange
-from shardkv.wire.kv.history import PreviousTtl
-from shardkv.wire.kv.versions import ABSENT
+from shardkv.client.undo.records import ChangeFacts, KeyRecord, facts_of, fold
+from shardkv.wire.kv.history import LoggedTransaction
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
 CACHE_KB = 8 << 10
-# These limit one page of keys that is compared and written.
+# A page of keys that is compared and written ends with the unit that reaches one of these limits.
 PAGE_KEYS = 500
 PAGE_BYTES = 1 << 20
-MAX_TOKEN_DIGITS = len(str(1 << 64))
+# At these limits, a page ends even inside a unit, so that one transaction can expect and write its keys.
+MAX_PAGE_KEYS = 4000
+MAX_PAGE_BYTES = 12 << 20
 
 
 class PlanFileError(OSError):
     """The plan's temporary file cannot be created, written or read."""
 
 
-class KeyRecord(NamedTuple):
-    """A key's state before the period, and what the log knows about its present state."""
-
-    key: bytes
-    previous: bytes | None  # The value before the period, or None if the key was absent.
-    is_value_known: bool  # False if the log lacks that value. `previous` then means nothing.
-    is_ttl_known: bool  # False if the log does not say whether that value had a TTL.
-    deadline: float | None  # When that value would expire, by the client's monotonic clock (`pager.py`).
-    version: int  # The version after the last logged change, or `ABSENT` if that was a deletion.
-    value_hash: int  # The `hash` of the value after that change.
-    value_bytes: int  # The size of that value, which counts towards `PAGE_BYTES`.
-    was_lock: bool  # Whether one of its changes has replaced a lock.
-    is_written_later: bool  # Whether it has changed after the period, other than by expiring.
-
-
-# The earlier states have their own table, so that a key's further changes do not rewrite a large value.
+_FACTS = ChangeFacts._fields
+_STORED_FIELDS = KeyRecord.__match_args__[:-2]  # The remaining two are `unit` and `previous`.
+# The previous value is the last column, so that reading the others does not read its pages.
 _SCHEMA = (
-    "CREATE TABLE earlier (key BLOB PRIMARY KEY, is_value_known, is_ttl_known, deadline, previous)",
-    "CREATE TABLE latest (key BLOB PRIMARY KEY, version, value_hash, value_bytes, was_lock, is_written_later)",
+    f"CREATE TABLE changes ({', '.join(_FACTS)}, previous)",
+    "CREATE TABLE transactions (id INTEGER PRIMARY KEY, wall_ms, is_outside, outside_key, first_record)",
+    f"CREATE TABLE records (number INTEGER PRIMARY KEY, {', '.join(_STORED_FIELDS)})",
 )
-_KEEP_EARLIER = "INSERT OR IGNORE INTO earlier VALUES (?, ?, ?, ?, ?)"
-_BEGIN_LATEST = "INSERT OR IGNORE INTO latest VALUES (?, 0, 0, 0, 0, 0)"
-_UPDATE_LATEST = """
-    UPDATE latest SET version = ?, value_hash = ?, value_bytes = ?,
-        was_lock = was_lock OR ?, is_written_later = is_written_later OR ?
-    WHERE key = ?"""
-_SELECT = f"""
-    SELECT {", ".join(KeyRecord.__match_args__)} FROM earlier CROSS JOIN latest USING (key)
-    WHERE ? OR NOT is_value_known OR NOT is_ttl_known ORDER BY key"""
-_MAY_REVERT = "SELECT 1 FROM latest WHERE key = ? AND NOT is_written_later"
-_SELECT_EXPIRING = """
-    SELECT key FROM earlier CROSS JOIN latest USING (key)
-    WHERE deadline IS NOT NULL AND NOT was_lock AND NOT is_written_later ORDER BY key LIMIT 1"""
+_ADD_CHANGE = f"INSERT INTO changes VALUES ({'?, ' * len(_FACTS)}?)"
+_ADD_RECORD = f"INSERT INTO records VALUES (?{', ?' * len(_STORED_FIELDS)})"
+# Each vote has a range that covers all writes of the transaction, so one that lies inside is a proof.
+_ADD_TRANSACTION = """
+    INSERT INTO transactions VALUES (?, ?, ?, ?, NULL) ON CONFLICT (id) DO UPDATE SET
+        wall_ms = max(wall_ms, excluded.wall_ms), is_outside = is_outside AND excluded.is_outside"""
+# The listing begins with the period. So a transaction that it does not announce has voted before that.
+_DATE_BY_VOTES = """
+    UPDATE changes SET wall_ms = coalesce((SELECT wall_ms FROM transactions WHERE id = transaction_id), -1)
+    WHERE transaction_id"""
+_SELECT_CHANGES = f"SELECT rowid, {', '.join(_FACTS)} FROM changes ORDER BY key, rowid"
+_SELECT_TRANSACTION = "SELECT is_outside, outside_key, first_record FROM transactions WHERE id = ?"
+_SELECT_RECORDS = f"""
+    SELECT {", ".join(_STORED_FIELDS)}, unit_of(number) AS unit FROM records
+    WHERE ? OR NOT is_value_known OR NOT is_ttl_known ORDER BY unit, number"""
 
 
 class UndoPlan:
-    """Folds the changes of each key into a `KeyRecord`. Get one from `temporary_plan`."""
+    """Add all changes and transactions, call `finish`, and read the `pages`. Get one from `temporary_plan`."""
 
     def __init__(self, database: Connection) -> None:
+        self._database = database
         self._execute = database.execute
-        self._expired_later: bytes | None = None  # A key that has expired, and that the undo leaves alone.
+        # A union-find forest over the records' numbers. A root is the first record of its unit.
+        self._parents = array("q")
+        database.create_function("unit_of", 1, self._unit_of)
         # The transaction is never committed, so nothing is written to the file until the cache is full.
         for statement in (f"PRAGMA cache_size = -{CACHE_KB}", "PRAGMA journal_mode = OFF", "BEGIN", *_SCHEMA):
             self._execute(statement)
 
     def clear(self) -> None:
-        self._execute("DELETE FROM earlier")
-        self._execute("DELETE FROM latest")
+        self._execute("DELETE FROM changes")
+        self._execute("DELETE FROM transactions")
 
-    def add(self, change: TimedChange, until: datetime) -> None:
-        """Add the next change of a key. A key that changed only after `until` gets no record."""
-        is_in_period = change.time <= until
-        if is_in_period:
-            is_ttl_known = change.previous is None or change.previous_ttl != PreviousTtl.UNKNOWN
-            earlier = (change.is_previous_known, is_ttl_known, change.deadline, change.previous)
-            self._execute(_KEEP_EARLIER, (change.key, *earlier))
-            self._execute(_BEGIN_LATEST, (change.key,))
-        version = ABSENT if change.value is None else change.version
-        is_later_write = not is_in_period and not _is_expiry(change)
-        value_bytes = len(change.value or b"")
-        latest = (version, hash(change.value), value_bytes, _replaces_lock(change), is_later_write)
-        self._execute(_UPDATE_LATEST, (*latest, change.key))
-        if change.previous_ttl == PreviousTtl.DUE and not self.may_revert(change.key):
-            self._expired_later = change.key
+    def add(self, changes: Iterable[TimedChange], transactions: Iterable[LoggedTransaction] = ()) -> None:
+        """Add a page of the listing. The changes of each key must come in order."""
+        self._database.executemany(_ADD_CHANGE, [(*facts_of(each), each.previous) for each in changes])
+        self._database.executemany(_ADD_TRANSACTION, transactions)
 
-    def may_revert(self, key: bytes) -> bool:
-        """Whether the key was written in the period, and not since. Any other key keeps its present TTL."""
-        return self._execute(_MAY_REVERT, (key,)).fetchone() is not None
-
-    def key_with_ttl(self) -> bytes | None:
-        """A key that has a TTL in its earlier state, or has expired since the period, if there is one."""
-        row = self._execute(_SELECT_EXPIRING).fetchone()
-        return row[0] if row else self._expired_later
+    def finish(self, period_ms: range, has_all_transactions: bool) -> None:
+        """Build the records. If the listing may lack transactions, any keys may belong together."""
+        if has_all_transactions:
+            self._execute(_DATE_BY_VOTES)
+        self._execute("CREATE INDEX by_key ON changes (key)")
+        numbered = ((row[0], ChangeFacts._make(row[1:])) for row in self._execute(_SELECT_CHANGES))
+        stored_fields = attrgetter(*_STORED_FIELDS)
+        for _, changes in groupby(numbered, key=lambda each: each[1].key):
+            record, transactions = fold(changes, period_ms)
+            if record is None:
+                continue
+            number = len(self._parents)
+            self._parents.append(number if has_all_transactions else 0)
+            for transaction in transactions:
+                self._link(number, record, transaction)
+            self._execute(_ADD_RECORD, (number, *stored_fields(record)))
 
     def pages(self, only_incomplete: bool = False) -> Iterator[list[KeyRecord]]:
-        """The records in key order, or only those whose earlier value or TTL is unknown."""
+        """The records, or only those whose earlier value or TTL is unknown, by unit and then by key."""
         page: list[KeyRecord] = []
         size = 0
-        for record in starmap(KeyRecord, self._execute(_SELECT, (not only_incomplete,))):
-            page.append(record)
-            size += len(record.key) + len(record.previous or b"") + record.value_bytes
-            if len(page) >= PAGE_KEYS or size >= PAGE_BYTES:
+        for row in self._execute(_SELECT_RECORDS, (not only_incomplete,)):
+            record = KeyRecord(*row)
+            if record.first_write:
+                query = "SELECT previous FROM changes WHERE rowid = ?"
+                (record.previous,) = self._execute(query, (record.first_write,)).fetchone()
+            is_full = len(page) >= PAGE_KEYS or size >= PAGE_BYTES
+            is_overfull = len(page) >= MAX_PAGE_KEYS or size >= MAX_PAGE_BYTES
+            if is_overfull or (is_full and record.unit != page[-1].unit):
                 yield page
                 page, size = [], 0
+            page.append(record)
+            size += len(record.key) + len(record.previous or b"") + record.value_bytes
         if page:
             yield page
+
+    def _link(self, number: int, record: KeyRecord, transaction: int) -> None:
+        """Put a record into the unit of a transaction that has changed its key."""
+        row = self._execute(_SELECT_TRANSACTION, (transaction,)).fetchone()
+        if row is None:  # The listing lacks transactions, so there is only one unit.
+            return
+        is_outside, outside_key, first_record = row
+        if is_outside:
+            record.is_outside, record.outside_key = True, outside_key
+        if first_record is None:
+            self._execute("UPDATE transactions SET first_record = ? WHERE id = ?", (number, transaction))
+        else:
+            first, second = sorted((self._unit_of(first_record), self._unit_of(number)))
+            self._parents[second] = first
+
+    def _unit_of(self, number: int) -> int:
+        parents = self._parents
+        while parents[number] != number:
+            parents[number] = parents[parents[number]]  # Path halving keeps the trees flat.
+            number = parents[number]
+        return number
 
 
 @contextmanager
@@ -143,19 +162,3 @@ def temporary_plan() -> Iterator[UndoPlan]:
             f"undo cannot use its temporary file ({error}): set TMPDIR to a directory with more space, or "
             "undo a longer prefix at a time"
         ) from error
-
-
-def _is_expiry(change: TimedChange) -> bool:
-    """Whether the key has expired. That is no write to spare, because the mistake may have set the TTL."""
-    # A tick deletes a key twice if it has two timers, and the second deletion replaces nothing.
-    was_absent = change.previous is None and change.is_previous_known
-    return change.value is None and (change.previous_ttl == PreviousTtl.DUE or was_absent)
-
-
-def _replaces_lock(change: TimedChange) -> bool:
-    """Whether the previous value was a lock. If the row does not say, a leading fencing token counts as one."""
-    if change.previous_ttl != PreviousTtl.UNKNOWN:
-        return change.previous_ttl == PreviousTtl.LOCK
-    head = (change.previous or b"")[: MAX_TOKEN_DIGITS + 1]
-    number, space, _ = head.partition(b" ")
-    return bool(space) and number.isdigit() and MIN_FENCE <= int(number) < change.version

@@ -20,9 +20,9 @@ class UndoOutcome(StrEnum):
     - `UNCHANGED`: the key is in its earlier state already.
     - `EXPIRED`: the key stays absent, because its earlier value would have expired by now.
     - `LOCK`: the key is skipped, because it is or was a lock, a slot of a semaphore or a registration.
-    - `WRITTEN_LATER`: the key is skipped, because it was written after the period.
-    - `MADE_PERMANENT`: the key is skipped. Its earlier value would have expired, but its new one has no TTL,
-      which may be the work of a later `expire`.
+    - `WRITTEN_LATER`: the key is skipped, because it was written or got another TTL after the period.
+    - `MADE_PERMANENT`: the key is skipped, because it has lost its TTL. Below feature level 14, the log does
+      not say whether a later `expire` has removed that.
     - `UNKNOWN_VALUE`: the key is skipped, because the log lacks its earlier value.
     - `UNKNOWN_TTL`: the key is skipped, because the log does not say whether it was a lock or had a TTL.
     """
@@ -51,7 +51,7 @@ class UndoResult(Generic[KeyT]):
     keys: dict[str, list[KeyT]] = field(default_factory=lambda: {each.value: [] for each in UndoOutcome})
     """The first 1,000 keys for each `UndoOutcome`. The callback `on_key` gets all keys."""
     warnings: list[str] = field(default_factory=list)
-    """These sentences say why a transaction may be reverted only in part, or an `expire` be kept or lost."""
+    """These say why a transaction may be reverted only in part: with `partial`, or below feature level 14."""
 
 
 def count_key(result: UndoResult[bytes], key: bytes, outcome: UndoOutcome) -> None:

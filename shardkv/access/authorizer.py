@@ -27,6 +27,7 @@ from shardkv.access.payloads import (
     parse,
     reads_all,
     restrict_changes_request,
+    restrict_history,
     restrict_query,
     restrict_reservation,
     snapshot_request,
@@ -326,6 +327,8 @@ class AccessControl:
         # A process that forwards a user's query has restricted it already.
         if method == "ctl.query" and self._restricted_user(caller) is not None:
             payload = restrict_query(self.visibility(caller), payload)
+        if method == "kv.history" and self._restricted_user(caller) is not None:
+            return restrict_history(payload)
         if method in REDACTED_CALLS:
             return self._with_visibility(caller, method, payload)
         if method == "kv.reserve":

@@ -23,6 +23,7 @@ from shardkv.wire.kv.frames import (
     after_prefix,
     unpack_range,
 )
+from shardkv.wire.kv.history import Detail, HistoryRequest
 from shardkv.wire.kv.snapshots import SnapshotRequest
 from shardkv.wire.kv.transactions import KINDS_WITH_BODY, ResolveAction, pack, packed_body_of, unpack
 
@@ -79,6 +80,15 @@ def restrict_query(visibility: KeyVisibility, payload: bytes) -> bytes:
         return payload  # The server will reject the malformed request.
     request.sight[:] = visibility.prefixes
     return request.SerializeToString()
+
+
+def restrict_history(payload: bytes) -> bytes:
+    """Restrict a request for the history, so that its reply names no key outside the requested range."""
+    try:
+        request = HistoryRequest.unpack(payload)
+    except MalformedFrame:
+        return payload  # The server will reject the malformed request.
+    return request._replace(detail=min(request.detail, Detail.WITHIN_SPAN)).pack()
 
 
 def _forbids_body(user: User, packed: bytes) -> bool:

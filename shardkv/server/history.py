@@ -18,24 +18,34 @@ from __future__ import annotations
 
 from contextlib import suppress
 from math import inf
+from operator import attrgetter
 
 from shardkv.raft.errors import RaftError
+from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
 from shardkv.server._large_entries import count_that_fits
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state.change_log import MINUTE_MS
-from shardkv.state.change_rows import previous_ttls_of, values_of
+from shardkv.state.change_rows import previous_ttls_of, transaction_ids_of, values_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import after_prefix
-from shardkv.wire.kv.history import LAST_ENTRY, HistoryPage, HistoryRequest, LoggedChange
+from shardkv.wire.kv.history import (
+    LAST_ENTRY,
+    NOT_COVERED,
+    Detail,
+    HistoryPage,
+    HistoryRequest,
+    LoggedChange,
+    LoggedTransaction,
+)
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.log_summary import Arrival, LogSummary
-from shardkv.wire.kv.watches import Span
+from shardkv.wire.kv.watches import Span, pack_previous
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
@@ -85,16 +95,19 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
 
     changes: list[LoggedChange] = []
     entries: list[int] = []  # The entry of each change.
-    after_version = request.after_version or 0
+    transactions: list[LoggedTransaction] = []
     for index, row in rows:
         if index > through or row.wall_ms < request.since_ms:
             continue
-        columns = zip(row.keys, values_of(row), row.versions, row.previous, previous_ttls_of(row), strict=True)
-        for key, value, version, previous, previous_ttl in columns:
-            if version > after_version and inside(key, *request.span):
-                changes.append(LoggedChange(version, row.wall_ms, key, value, previous, previous_ttl))
-                entries.append(index)
+        in_row = _changes_in(row, request)
+        changes += in_row
+        entries += [index] * len(in_row)
+        if request.detail:
+            transactions += _transactions_in(row, request)
     count = count_that_fits((each.key, each.value, each.previous) for each in changes)
+    # The next request names only a version, so the changes of TTLs stay with the write that has their version.
+    while count < len(changes) and changes[count].kept_version:
+        count += 1
     ends_inside_entry = count < len(changes) and request.after_version is not None
     if ends_inside_entry:
         changes, upto = changes[:count], entries[count] - 1
@@ -104,6 +117,7 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
     else:  # The caller has already accounted for the keys that came from elsewhere.
         covered_from_ms = log.reader.covered_from_ms(request.span, replica.wall_ms())
     first_join = machine.ownership.joins[0]
+    has_details = machine.level >= Feature.COMPLETE_ROWS.level
     page = HistoryPage(
         changes=changes,
         upto=upto,
@@ -113,12 +127,59 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
         first_join=first_join,
         now_ms=replica.wall_ms(),
         ends_inside_entry=ends_inside_entry,
+        transactions=transactions,
+        detailed_from_ms=log.state.detailed_from_ms if has_details else NOT_COVERED,
     )
     wants_summary = request.after == LAST_ENTRY
     if wants_summary:
         with replica.guard_read():
             page = page._replace(summary=_summarize(machine, request).pack())
     return page
+
+
+def _changes_in(row: pb.ChangeRow, request: HistoryRequest) -> list[LoggedChange]:
+    """The row's changes that the request asks for, in order."""
+    transaction_ids = transaction_ids_of(row) if request.detail else [0] * len(row.keys)
+    columns = row.keys, values_of(row), row.versions, row.previous, previous_ttls_of(row), transaction_ids
+    changes = [
+        LoggedChange(version, row.wall_ms, key, value, previous, previous_ttl, transaction)
+        for key, value, version, previous, previous_ttl, transaction in zip(*columns, strict=True)
+    ]
+    if request.detail and row.ttl_changes:
+        changes += [_to_change(each, row.wall_ms) for each in row.ttl_changes]
+        changes.sort(key=attrgetter("order"))
+    after_version = request.after_version or 0
+    return [each for each in changes if each.version > after_version and inside(each.key, *request.span)]
+
+
+def _to_change(stored: pb.ChangeRow.TtlChange, wall_ms: int) -> LoggedChange:
+    return LoggedChange(
+        version=stored.after,
+        wall_ms=wall_ms,
+        key=stored.key,
+        value=None,
+        previous=pack_previous(None),
+        previous_ttl=stored.previous_ttl,
+        transaction=stored.transaction,
+        kept_version=stored.version,
+        kept_bytes=stored.value_bytes,
+    )
+
+
+def _transactions_in(row: pb.ChangeRow, request: HistoryRequest) -> list[LoggedTransaction]:
+    """The transactions that the row announces, and that may write the requested keys."""
+    start, end = request.span
+    found = []
+    for each in row.transactions:
+        if not overlap(each.start, each.end, start, end):
+            continue
+        is_below = each.start < start
+        is_above = bool(end) and (not each.end or each.end > end)
+        outside_key = b""
+        if request.detail == Detail.FULL and (is_below or is_above):
+            outside_key = each.start if is_below else each.end.removesuffix(b"\0")
+        found.append(LoggedTransaction(each.id, row.wall_ms, is_below or is_above, outside_key))
+    return found
 
 
 def _summarize(machine: ShardMachine, request: HistoryRequest) -> LogSummary:

@@ -12,6 +12,7 @@ lie in the storage engine. A client's write passes these files in order:
     touches.py          remembers a deletion or a new deadline, which leave no version, for Redis's WATCH
     change_buffer.py    keeps the change in memory, for watches
     change_log.py       may also store it, as a row of `change_rows.py`; `change_log_reader.py` reads those
+    change_details.py   adds transactions and changes of TTLs to those rows
 
 The other steps in the log belong to these features:
 

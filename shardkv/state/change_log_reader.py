@@ -14,7 +14,7 @@ from shardkv.raft.protocol.messages import Index
 from shardkv.shardctrler.shard_map import ShardId, overlap
 from shardkv.state import layout
 from shardkv.state.change_buffer import ChangeBuffer, ChangesGone
-from shardkv.state.change_rows import event_of, values_of
+from shardkv.state.change_rows import event_of, is_event, values_of
 from shardkv.storage.engine import Engine
 from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.kv.history import NOT_COVERED
@@ -66,7 +66,7 @@ class ChangeLogReader:
                 written = [(row.keys, values_of(row))]
                 previous = dict(zip(row.versions, row.previous, strict=True))
                 buffer.append_writes(index, 0, written, 0, list(row.versions), previous)
-            else:
+            elif is_event(row):
                 buffer.append_event(index, 0, event_of(row))
         return buffer
 

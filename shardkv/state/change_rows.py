@@ -8,19 +8,24 @@ A row is a `ChangeRow` (`proto/shardkv/shardkv.proto`), and describes one of thr
     a range is restored `start` and `end` only.
 
 From `Feature.PREVIOUS_TTLS` on, a row of writes also has `previous_ttls`. They say whether each replaced value
-was a lock or had a TTL, which `undo` needs. A change of only the TTL is no write, and has no row.
+was a lock or had a TTL, which `undo` needs. From `Feature.COMPLETE_ROWS` on, it also has the entry's
+transactions and its changes of only a TTL (`change_details.py`), and may then have no writes at all.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.protocol.messages import Index
+from shardkv.state import layout
 from shardkv.state.change_buffer import RangeRestored, ShardLeft
 from shardkv.state.codec import peer_from_pb, peer_to_pb
 from shardkv.state.expiry import Expiry
+from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.timers import EXPIRY_ENTRY
-from shardkv.state.values import ValueBatch
+from shardkv.state.values import ValueBatch, value_in, version_in
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.history import PreviousTtl
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, pack_previous
@@ -38,11 +43,22 @@ MAX_NEW_VALUE_BYTES = 2 * 10**9
 class RowBuilder:
     """Collects the row of the entry that is being applied."""
 
-    __slots__ = ("_batch", "_expiry", "_keys_with_previous_ttl", "_new_value_bytes", "_previous_bytes", "row")
+    __slots__ = (
+        "_batch",
+        "_expiry",
+        "_keys_with_previous_ttl",
+        "_new_value_bytes",
+        "_previous_bytes",
+        "_transaction",
+        "index",
+        "row",
+    )
 
-    def __init__(self, batch: ValueBatch, expiry: Expiry) -> None:
+    def __init__(self, batch: ValueBatch, expiry: Expiry, index: Index) -> None:
         self._batch = batch
         self._expiry = expiry
+        self.index = index
+        self._transaction = 0  # The id of the transaction that is being applied, or 0.
         self.row = pb.ChangeRow()
         self._previous_bytes = 0  # This counts against `MAX_PREVIOUS_BYTES`.
         self._new_value_bytes = 0
@@ -72,6 +88,9 @@ class RowBuilder:
         if None in values:
             first = len(row.keys)
             row.deletions.extend([at for at, value in enumerate(values, first) if value is None])
+        if self._transaction:
+            unnamed = len(row.keys) - len(row.transaction_ids)
+            row.transaction_ids.extend([0] * unnamed + [self._transaction] * len(keys))
         row.keys.extend(keys)
         new_values = [value or b"" for value in values]
         self._new_value_bytes += sum(map(len, new_values))
@@ -82,6 +101,35 @@ class RowBuilder:
         if self._expiry.level >= Feature.PREVIOUS_TTLS.level:
             row.previous_ttls.extend(self._read_previous_ttls(keys))
         return previous
+
+    def add_ttl_change(self, key: bytes, descriptor: ShardDescriptor, expiry_entry: bytes | None) -> None:
+        """Add a change of only the TTL of a key, which had this expiry entry."""
+        stored = self._batch.get(layout.data_key(key))
+        self.row.ttl_changes.add(
+            key=key,
+            version=version_in(stored, key, descriptor),
+            value_bytes=len(value_in(stored, has_versions=True) or b""),
+            after=self._batch.last_token,
+            previous_ttl=_previous_ttl(expiry_entry, self._expiry.counted_ms),
+            transaction=self._transaction,
+        )
+
+    def announce(self, transaction: int, start: bytes, end: bytes) -> None:
+        self.row.transactions.add(id=transaction, start=start, end=end)
+
+    @contextmanager
+    def naming(self, transaction: int) -> Iterator[None]:
+        """The changes that are added in this block belong to that transaction."""
+        self._transaction = transaction
+        yield
+        self._transaction = 0
+
+    def allow_previous_ttls(self, keys: Iterable[bytes]) -> None:
+        """Record the previous TTLs of these keys again, which a cross-group transaction has just written.
+
+        That transaction is dated before this entry, so an undo may revert only the writes that follow it.
+        """
+        self._keys_with_previous_ttl.difference_update(keys)
 
     def _read_previous_values(self, keys: Sequence[bytes], values: Sequence[bytes | None]) -> list[bytes]:
         """The packed value that each write replaces, or `UNKNOWN_PREVIOUS` beyond `MAX_PREVIOUS_BYTES`."""
@@ -147,8 +195,17 @@ def previous_ttls_of(row: pb.ChangeRow) -> Sequence[int]:
     return row.previous_ttls or [PreviousTtl.UNKNOWN] * len(row.keys)
 
 
+def transaction_ids_of(row: pb.ChangeRow) -> list[int]:
+    """The id of the transaction of each of a row's keys, or 0."""
+    return [*row.transaction_ids, *[0] * (len(row.keys) - len(row.transaction_ids))]
+
+
+def is_event(row: pb.ChangeRow) -> bool:
+    return not (row.keys or row.ttl_changes or row.transactions)
+
+
 def event_of(row: pb.ChangeRow) -> ShardLeft | RangeRestored:
-    """The event in a row without keys."""
+    """The event in a row for which `is_event` holds."""
     if not row.shard:
         return RangeRestored(row.start, row.end)
     target = peer_from_pb(row.target) if row.HasField("target") else None

@@ -302,6 +302,8 @@ class FrameWriter:
             return BAD_OPERATION
         if self._batch.get(layout.data_key(key)) is None:
             return NOT_FOUND
+        if self._batch.details is not None:
+            self._batch.details.record_ttl_changes(descriptor, {key: ttl_ms})
         if ttl_ms == NO_EXPIRY:
             if renews_version(kind, value, self._expiry.level) and self._expiry.entries([key]) != [None]:
                 same_value = self._batch.value(key)

@@ -3,6 +3,7 @@
 import json
 import re
 from datetime import UTC, datetime
+from math import inf
 from unittest import mock
 
 import pytest
@@ -57,14 +58,16 @@ def test_the_command_previews_writes_and_can_be_repeated():
             period = re.search(r"--since \S+ --until \S+", preview)[0]
             next_millisecond()
             clerk.put("app/new", "wanted")
-            assert re.search(r"transaction.*\n.*--strict", run(f"undo app/ {period}", "app").stderr)
-            strict = run(f"undo app/ {period} --strict --yes", "app")
-            assert strict.exit_code == 1 and "nothing was written" in strict.stderr
-            done = run(f"undo app/ {period} --yes -o json", "app")
+            for options in ("", "--yes", "--strict --yes", "--strict --partial --yes"):
+                strict = run(f"undo app/ {period} {options}", "app")
+                assert (
+                    strict.exit_code == 1 and "nothing was written, because 1 key ('app/new')" in strict.stderr
+                )
+            done = run(f"undo app/ {period} --partial --yes -o json", "app")
             assert json.loads(done.stdout)["warnings"][0] in done.stderr
             assert json.loads(done.stdout)["keys"]["restored"] == [{"base64": "YXBwL/8="}]
             assert period in done.stderr
-            assert run(f"undo app/ {period} --yes", "app").stdout.splitlines() == [
+            assert run(f"undo app/ {period} --partial --yes", "app").stdout.splitlines() == [
                 f"to repeat this run and spare later writes, give {period}",
                 "skipped (written later)\tapp/new",
                 "1 key already as before, 1 key skipped (written later)",
@@ -72,14 +75,22 @@ def test_the_command_previews_writes_and_can_be_repeated():
             assert dict(clerk.scan(prefix="app/")) == {b"app/new": b"wanted", b"app/\xff": b"good"}
 
             # The command prints its period between the check and the first write.
-            repeated = f"undo app/ --since {mistake} --strict --yes"
+            repeated = f"undo app/ --since {mistake} --yes"
             overtake = mock.Mock(side_effect=lambda *_, **__: clerk.put("app/new", "x"))
             with mock.patch("shardkv.cli.commands.undo.print_line", overtake):
                 overtaken = run(repeated, "app")
-            assert overtaken.exit_code == 1 and "after the check" in overtaken.stderr
+            assert overtaken.exit_code == 1 and "has stopped after 0 keys" in overtaken.stderr
             assert run(repeated, "app").exit_code == 0 and clerk.get("app/new") is None
 
             since = datetime.fromtimestamp(next_millisecond(), UTC).isoformat()
             clerk.expire(b"app/\xff", 600)
-            doomed = run(f"undo app/ --since {since}", "reader")
-            assert doomed.exit_code == 0 and "An `expire` in the period is not undone" in doomed.stderr
+            assert run(f"undo app/ --since {since} --yes", "app").exit_code == 0
+            assert clerk.ttl(b"app/\xff") == inf
+
+        with ShardClerk(cluster.controllers, login=Login("root", tokens["root"])) as clerk:
+            since = datetime.fromtimestamp(next_millisecond(), UTC).isoformat()
+            clerk.atomic().put("app/order", "1").put("secret/stock", "0").commit()
+            for user in ("root", "app"):
+                divided = run(f"undo app/ --since {since} --yes", user)
+                assert divided.exit_code == 1 and "'app/order'" in divided.stderr
+                assert ("secret/stock" in divided.stderr) == (user == "root")

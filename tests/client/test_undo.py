@@ -1,4 +1,4 @@
-"""`clerk.undo` in a simulated cluster, whose clocks are far from this machine's."""
+"""`clerk.undo` in a simulated cluster."""
 
 import asyncio
 import re
@@ -9,38 +9,13 @@ from unittest import mock
 import pytest
 
 from shardkv import JSON, ChangesLost, ShardKVError, UndoConflict
-from shardkv.client.undo import plan, results
+from shardkv.client.undo import checks, plan, results
 from shardkv.state import change_log_reader, change_rows
+from tests.client.undoing import now, one_group, outcomes, retaining, stored
 from tests.server.feature_levels import request_level, supporting
 from tests.server.retained_changes import retain
 from tests.server.retained_transactions import begin, commit_and_abandon, three_groups
 from tests.sim.world import in_world
-
-one_group = in_world(groups=(1,), controllers=1, replicas=1, shards=1)
-
-
-async def now(world):
-    """A time that lies strictly between the writes before and after the call."""
-    await asyncio.sleep(0.01)
-    seconds = (await world.leader(1)).group.replica.wall_ms() / 1000
-    await asyncio.sleep(0.01)
-    return seconds
-
-
-async def retaining(world, **values):
-    await retain(world, b"")
-    clerk = world.clerk()
-    for key, value in values.items():
-        await clerk.put(key, value)
-    return clerk
-
-
-async def stored(clerk):
-    return {key.decode(): value.decode() async for key, value in clerk.scan()}
-
-
-def outcomes(result):
-    return {outcome: b" ".join(keys).decode() for outcome, keys in result.keys.items() if keys}
 
 
 @one_group
@@ -56,10 +31,10 @@ async def test_only_the_writes_of_the_period_are_reverted(world):
     await clerk.put("f", "2")
     await clerk.delete("g")
     before = await stored(clerk)
-    preview = await clerk.undo("", since=since, until=until, dry_run=True)
+    preview = await clerk.undo("", since=since, until=until, dry_run=True, partial=True)
     assert outcomes(preview) == {"restored": "a b", "deleted": "c", "written_later": "d g", "unchanged": "e"}
     assert await stored(clerk) == before and preview.until.timestamp() == until
-    assert await clerk.undo("", since=since, until=until) == preview
+    assert await clerk.undo("", since=since, until=until, partial=True) == preview
     assert await stored(clerk) == {"a": "1", "b": "", "d": "1bad", "e": "1", "f": "2"}
 
 
@@ -133,10 +108,11 @@ async def test_rows_of_level_6_need_an_option_even_after_a_move_to_level_7(world
         "deleted": "new",
         "unchanged": "same",
     }
-    await clerk.undo("", since=since, until=until, assume_no_ttl=True)
+    await clerk.undo("", since=since, until=until, assume_no_ttl=True, strict=False)
     assert await stored(clerk) == {"a": "1", "later": "2", "same": "1"}
 
 
+@mock.patch.object(checks, "NAMED_KEYS", 3)
 @mock.patch.object(change_rows, "MAX_PREVIOUS_BYTES", 1)
 @one_group
 async def test_an_unknown_value_is_reported_before_any_write(world):
@@ -176,7 +152,7 @@ async def test_a_repetition_finishes_an_interrupted_run_and_spares_later_writes(
     await now(world)
     for key in "ac":
         await clerk.put(key, "2")
-    result = await clerk.undo("", since=since, until=ends[0])
+    result = await clerk.undo("", since=since, until=ends[0], partial=True)
     assert outcomes(result) == {"written_later": "a c", "unchanged": "b", "restored": "d"}
 
 
@@ -197,10 +173,10 @@ async def test_a_write_after_the_comparison_is_kept_and_a_failed_write_raises(wo
         return entries
 
     with mock.patch.object(clerk, "_read_entries", read_and_be_overtaken):
-        assert outcomes(await clerk.undo("", since=since)) == {"written_later": "a b c"}
+        assert outcomes(await clerk.undo("", since=since, partial=True)) == {"written_later": "a b c"}
     assert await stored(clerk) == dict.fromkeys("abc", "2")
     with mock.patch.object(clerk, "_read_entries", read_and_lose_the_group), pytest.raises(ShardKVError):
-        await clerk.undo("", since=since, timeout=2)
+        await clerk.undo("", since=since, partial=True, timeout=2)
 
 
 @mock.patch.object(change_log_reader, "PAGE_BYTES", 1)
@@ -252,7 +228,10 @@ def test_a_write_that_is_dated_ahead_of_the_clock_is_reported_and_can_be_reverte
         until = await now(world)
         leader.skew_ms -= 30_000
 
-        early = await clerk.undo("", since=since, until=until if has_until else None)
+        period = {"since": since, "until": until if has_until else None}
+        with pytest.raises(UndoConflict, match=r"nothing was written.*stepped back"):
+            await clerk.undo("", **period)
+        early = await clerk.undo("", **period, partial=True)
         assert not outcomes(early)
         (warning,) = early.warnings
         advised = datetime.fromisoformat(re.search(r"stepped back.* repeat the undo after (\S+),", warning)[1])
@@ -298,75 +277,6 @@ async def test_a_timedelta_means_that_long_ago(world):
     assert await stored(clerk) == {"a": "good", "b": "new"}
 
 
-async def transfer_twice(world, later_amount):
-    """Move money from a to b in the returned period, and from b to c after it."""
-    clerk = await retaining(world, a="100", b="100", c="100")
-    since = await now(world)
-    await clerk.atomic().add("a", -50).add("b", 50).commit()
-    until = await now(world)
-    await clerk.atomic().add("b", -later_amount).add("c", later_amount).commit()
-    return clerk, {"since": since, "until": until}
-
-
-@one_group
-async def test_the_preview_the_result_and_a_repetition_warn_of_half_a_transaction(world):
-    clerk, period = await transfer_twice(world, 1)
-    for prefix in "ab":
-        assert not (await clerk.undo(prefix, **period, dry_run=True)).warnings
-    for dry_run in (True, False, False):
-        (warning,) = (await clerk.namespace(b"").undo(**period, dry_run=dry_run)).warnings
-        assert warning.startswith("1 key is skipped") and "transaction" in warning
-
-
-@mock.patch.object(plan, "PAGE_KEYS", 1)
-@one_group
-async def test_a_strict_undo_writes_nothing_if_a_key_on_any_page_was_written_later(world):
-    clerk, period = await transfer_twice(world, 1)
-    for options in ({}, {"partial": True}, {"dry_run": True}):
-        with pytest.raises(UndoConflict, match=r"1 key \('b'\) would be skipped as written later, so"):
-            await clerk.namespace(b"").undo(**period, strict=True, on_start=pytest.fail, **options)
-    assert await stored(clerk) == {"a": "50", "b": "149", "c": "101"}
-    async with clerk.lock("lock"):
-        result = await clerk.undo("", since=period["since"], strict=True)
-    assert await stored(clerk) == dict.fromkeys("abc", "100") and not result.warnings
-    assert not (await clerk.undo("", since=period["since"], until=result.until, strict=True)).warnings
-
-
-@one_group
-async def test_a_later_write_of_the_earlier_value_causes_a_warning(world):
-    clerk, period = await transfer_twice(world, 50)
-    with pytest.raises(UndoConflict, match=r"later --until.*interrupted"):
-        await clerk.undo("", **period, strict=True)
-    (warning,) = (await clerk.undo("", **period)).warnings
-    assert warning.startswith("1 key is as before only because of a later write")
-
-
-@one_group
-async def test_a_key_that_expire_has_made_permanent_is_not_deleted(world):
-    clerk = await retaining(world)
-    for key in "abc":
-        await clerk.put(key, "1", ttl=5)
-    since = await now(world)
-    await clerk.incr("a")
-    for key in "bc":
-        await clerk.put(key, "1", ttl=100)
-    until = await now(world)
-    for key in "ab":
-        await clerk.expire(key, None)
-    (warning,) = (await clerk.undo("", since=since, dry_run=True)).warnings
-    assert warning.startswith("2 permanent keys get their earlier TTL")
-    with pytest.raises(
-        UndoConflict, match=r"\) cannot be reverted safely after being made permanent, so.*part. To go on"
-    ):
-        await clerk.undo("", since=since, strict=True)
-    await asyncio.sleep(10)
-    with pytest.raises(UndoConflict, match=r"2 keys .* made permanent"):
-        await clerk.undo("", since=since, until=until, strict=True)
-    result = await clerk.undo("", since=since, until=until)
-    assert outcomes(result) == {"made_permanent": "a b", "deleted": "c"} and result.warnings
-    assert await stored(clerk) == {"a": "2", "b": "1"}
-
-
 @one_group
 async def test_partial_is_advised_only_if_some_of_the_keys_are_retained(world):
     clerk = world.clerk()
@@ -386,7 +296,7 @@ async def test_partial_is_advised_only_if_some_of_the_keys_are_retained(world):
 
 
 @one_group
-async def test_a_strict_undo_does_not_bring_back_a_job_that_was_finished_later(world):
+async def test_an_undo_does_not_bring_back_a_job_that_was_finished_later(world):
     clerk = await retaining(world)
     queue = clerk.queue("mail")
     await queue.put("bill")
@@ -394,6 +304,5 @@ async def test_a_strict_undo_does_not_bring_back_a_job_that_was_finished_later(w
     await queue.retry(*await queue.take(1, wait=20))
     until = await now(world)
     await queue.finish(*await queue.take(1, wait=20))
-    assert (await clerk.undo("", since=since, until=until, dry_run=True)).warnings
     with pytest.raises(UndoConflict):
-        await clerk.undo("", since=since, until=until, strict=True)
+        await clerk.undo("", since=since, until=until)

@@ -1,32 +1,36 @@
 """The plan of an undo, and the rules for keys that change while it runs."""
 
 import sqlite3
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
+from unittest import mock
 
 import pytest
 
 from shardkv import Entry
 from shardkv.client.legacy import MIN_FENCE
+from shardkv.client.undo import plan as plan_module
 from shardkv.client.undo.pager import TimedChange
 from shardkv.client.undo.plan import PAGE_BYTES, temporary_plan
 from shardkv.client.undo.rules import UndoRules
-from shardkv.wire.kv.history import PreviousTtl
+from shardkv.wire.kv.history import LoggedTransaction, PreviousTtl
 
 UNTIL, VERSION = datetime(2026, 1, 1, tzinfo=UTC), 2 * MIN_FENCE
-LATER = UNTIL + timedelta(milliseconds=1)
+UNTIL_MS = int(UNTIL.timestamp() * 1000)
+PERIOD = range(UNTIL_MS + 1)
+LATER = UNTIL_MS + 1
 
 
 def change(**fields):
     usual = {"key": b"a", "time": UNTIL, "version": VERSION, "value": b"bad", "previous": b"good"}
-    return TimedChange(**usual | {"previous_ttl": PreviousTtl.NONE} | fields)
+    return TimedChange(**usual | {"wall_ms": UNTIL_MS, "previous_ttl": PreviousTtl.NONE} | fields)
 
 
-def outcome(changes, current, has_gap=False):
+def outcome(changes, current, has_gap=False, has_ttl_changes=True):
     with temporary_plan() as plan:
-        for each in changes:
-            plan.add(each, UNTIL)
+        plan.add(changes)
+        plan.finish(PERIOD, has_all_transactions=True)
         ((record,),) = plan.pages()
-    return UndoRules(False, has_gap, lambda deadline: deadline).decide(record, current).outcome
+    return UndoRules(False, has_gap, lambda deadline: deadline, has_ttl_changes).decide(record, current).outcome
 
 
 def test_a_write_that_the_log_does_not_have_is_spared():
@@ -36,10 +40,10 @@ def test_a_write_that_the_log_does_not_have_is_spared():
 
 
 def test_only_an_expiry_is_no_later_write():
-    expiry = change(time=LATER, value=None, previous_ttl=PreviousTtl.DUE)
-    assert outcome([change(), expiry, change(time=LATER, value=None, previous=None)], None) == "restored"
-    assert outcome([change(), change(time=LATER, previous=None), expiry], None) == "written_later"
-    deletion = change(time=LATER, value=None, previous=None, is_previous_known=False)
+    expiry = change(wall_ms=LATER, value=None, previous_ttl=PreviousTtl.DUE)
+    assert outcome([change(), expiry, change(wall_ms=LATER, value=None, previous=None)], None) == "restored"
+    assert outcome([change(), change(wall_ms=LATER, previous=None), expiry], None) == "written_later"
+    deletion = change(wall_ms=LATER, value=None, previous=None, is_previous_known=False)
     assert outcome([change(), deletion], None) == "written_later"
 
 
@@ -60,7 +64,8 @@ def test_the_thresholds_of_ttls(left, ttl, expected):
 def test_an_unknown_value_does_not_matter_once_it_would_have_expired():
     unknown = change(previous=None, is_previous_known=False, deadline=-1)
     assert outcome([unknown], Entry(b"bad", 9, version=VERSION)) == "deleted"
-    assert outcome([unknown], Entry(b"bad", None, version=VERSION)) == "made_permanent"
+    assert outcome([unknown], Entry(b"bad", None, version=VERSION)) == "deleted"
+    assert outcome([unknown], Entry(b"bad", None, version=VERSION), has_ttl_changes=False) == "made_permanent"
 
 
 def test_a_value_counts_as_a_lock_only_in_an_old_row_and_with_an_earlier_token():
@@ -75,18 +80,47 @@ def test_a_value_counts_as_a_lock_only_in_an_old_row_and_with_an_earlier_token()
 
 def test_pages_are_limited_by_the_earlier_and_the_current_values():
     with temporary_plan() as plan:
-        plan.add(change(previous=b"forgotten", previous_ttl=PreviousTtl.LOCK), UNTIL)
+        plan.add([change(previous=b"forgotten", previous_ttl=PreviousTtl.LOCK)])
         plan.clear()
         for key in (b"d", b"c", b"b", b"a"):
-            plan.add(change(key=key, value=bytes(PAGE_BYTES // 4), previous=bytes(PAGE_BYTES // 4 - 1)), UNTIL)
-        plan.add(change(key=b"e", previous=None, previous_ttl=PreviousTtl.UNKNOWN), UNTIL)
+            plan.add([change(key=key, value=bytes(PAGE_BYTES // 4), previous=bytes(PAGE_BYTES // 4 - 1))])
+        plan.add([change(key=b"e", previous=None, previous_ttl=PreviousTtl.UNKNOWN)])
+        plan.finish(PERIOD, has_all_transactions=True)
         pages = [[each.key for each in page if not each.was_lock] for page in plan.pages()]
         assert pages == [[b"a", b"b"], [b"c", b"d"], [b"e"]] and not list(plan.pages(only_incomplete=True))
+
+
+def test_a_key_whose_ttl_alone_has_changed_needs_its_logged_version():
+    expire = change(value=None, previous=None, kept_version=VERSION - 5)
+    assert outcome([expire], Entry(b"good", 9, version=VERSION - 5)) == "restored"
+    assert outcome([expire], Entry(b"good", None, version=VERSION - 5)) == "unchanged"
+    assert outcome([expire], Entry(b"new", None, version=VERSION + 1)) == "written_later"
+    assert outcome([expire], None) == "written_later"
+
+
+@mock.patch.multiple(plan_module, PAGE_KEYS=2, MAX_PAGE_KEYS=4)
+def test_a_page_divides_only_a_unit_that_exceeds_the_limit():
+    writers = {1: "af", 2: "cf", 3: "ghijk"}
+    with temporary_plan() as plan:
+        for transaction, keys in writers.items():
+            changes = [change(key=key.encode(), transaction=transaction) for key in keys]
+            plan.add(changes, [LoggedTransaction(transaction, UNTIL_MS, False, b"")])
+        plan.add([change(key=b"b"), change(key=b"d")])
+        plan.finish(PERIOD, has_all_transactions=True)
+        assert [b"".join(each.key for each in page) for page in plan.pages()] == [b"acf", b"bd", b"ghij", b"k"]
+
+
+def test_a_page_counts_the_values_of_keys_whose_ttl_alone_has_changed():
+    with temporary_plan() as plan:
+        expire = {"value": None, "previous": None, "kept_version": VERSION, "kept_bytes": PAGE_BYTES}
+        plan.add([change(key=b"a", **expire), change(key=b"b", **expire)])
+        plan.finish(PERIOD, has_all_transactions=True)
+        assert len(list(plan.pages())) == 2
 
 
 def test_a_full_temporary_file_names_the_remedy_and_other_errors_pass():
     with pytest.raises(OSError, match=r"full.*TMPDIR"), temporary_plan() as plan:
         plan._execute("PRAGMA max_page_count = 10")
-        plan.add(change(previous=bytes(100_000)), UNTIL)
+        plan.add([change(previous=bytes(100_000))])
     with pytest.raises(sqlite3.OperationalError), temporary_plan() as plan:
         plan._execute("SELECT * FROM absent")

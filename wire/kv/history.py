@@ -10,10 +10,19 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
+from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import Packer, Span, Unpacker
 
 NOT_COVERED = (1 << 64) - 1  # As `covered_from_ms`, this means that the log covers no period.
 LAST_ENTRY = (1 << 64) - 1  # The page after this entry has a summary instead of changes.
+
+
+class Detail(IntEnum):
+    """What a page has besides the writes. Only `undo` asks for more (`shardkv/state/change_details.py`)."""
+
+    NONE = 0
+    WITHIN_SPAN = 1  # It has transactions and changes of TTLs, but names no key outside the requested span.
+    FULL = 2  # The authorizer lowers this for a user with prefixes.
 
 
 class HistoryRequest(NamedTuple):
@@ -29,6 +38,7 @@ class HistoryRequest(NamedTuple):
     # The page omits the changes up to this version. None means that the caller, like those before 0.17, cannot
     # continue a page that ends inside an entry.
     after_version: int | None = None
+    detail: int = Detail.NONE  # Any other value needs an `after_version`.
 
     def pack(self) -> bytes:
         packer = Packer()
@@ -36,7 +46,7 @@ class HistoryRequest(NamedTuple):
         for gid, config_num in self.joins:
             packer.numbers += (gid, config_num)
         if self.after_version is not None:
-            packer.numbers.append(self.after_version)
+            packer.numbers += (self.after_version, self.detail)
         packer.strings += self.span
         return packer.packed()
 
@@ -49,7 +59,8 @@ class HistoryRequest(NamedTuple):
         joins = list(zip(numbers[::2], numbers[1::2], strict=True))
         start, end = unpacker.strings(2)
         after_version = None if unpacker.is_exhausted else unpacker.numbers(1)[0]
-        return cls((start, end), since_ms, config_num, joins, after, through, after_version)
+        detail = Detail.NONE if unpacker.is_exhausted else unpacker.numbers(1)[0]
+        return cls((start, end), since_ms, config_num, joins, after, through, after_version, detail)
 
 
 class PreviousTtl(IntEnum):
@@ -65,7 +76,10 @@ class PreviousTtl(IntEnum):
 
 
 class LoggedChange(NamedTuple):
-    """One retained change of a key. Its value is None if the key was deleted."""
+    """One retained change of a key. Its value is None if the key was deleted.
+
+    A change of only the TTL has a `kept_version`, and no values. It follows the write with its `version`.
+    """
 
     version: int
     wall_ms: int
@@ -73,6 +87,23 @@ class LoggedChange(NamedTuple):
     value: bytes | None
     previous: bytes  # See `watches.pack_previous`.
     previous_ttl: int = PreviousTtl.UNKNOWN
+    transaction: int = 0  # The id of its transaction, or 0.
+    kept_version: int = 0  # The version of the key if only its TTL has changed, and otherwise 0.
+    kept_bytes: int = 0  # The size of its value in that case.
+
+    @property
+    def order(self) -> tuple[int, bool, int]:
+        """This sorts the changes of a key, also those from the logs of several groups."""
+        return self.version, bool(self.kept_version), self.wall_ms
+
+
+class LoggedTransaction(NamedTuple):
+    """A transaction that has committed in one group, or has voted yes there."""
+
+    id: int
+    wall_ms: int
+    is_outside: bool  # Whether it may have written keys outside the requested span.
+    outside_key: bytes  # One of its keys out there. It is empty if none is known, or may be shown.
 
 
 class HistoryPage(NamedTuple):
@@ -87,11 +118,13 @@ class HistoryPage(NamedTuple):
     now_ms: int = 0  # The server's wall time. Version 0.8 omits it, and the changes' `previous_ttl`.
     summary: bytes = b""  # A packed `LogSummary`, in the page after `LAST_ENTRY`. Version 0.8 omits it.
     ends_inside_entry: bool = False  # Whether the page also has the first changes of the entry after `upto`.
+    transactions: Sequence[LoggedTransaction] = ()
+    detailed_from_ms: int = NOT_COVERED  # The log has all transactions and changes of TTLs from this time on.
 
     def pack(self) -> bytes:
         packer = Packer()
         packer.numbers += (self.upto, self.through, self.covered_from_ms, self.is_trimmed, len(self.changes))
-        for version, wall_ms, key, value, previous, _ in self.changes:
+        for version, wall_ms, key, value, previous, *_ in self.changes:
             packer.numbers += (version, wall_ms, value is None)
             packer.strings += (key, value or b"", previous)
         # These fields were added later, so they follow all changes. That includes each change's `previous_ttl`.
@@ -99,6 +132,13 @@ class HistoryPage(NamedTuple):
         packer.numbers += [change.previous_ttl for change in self.changes]
         packer.numbers.append(self.ends_inside_entry)
         packer.strings.append(self.summary)
+        detailed = [(at, each) for at, each in enumerate(self.changes) if each.transaction or each.kept_version]
+        packer.numbers += (self.detailed_from_ms, len(detailed), len(self.transactions))
+        for at, change in detailed:
+            packer.numbers += (at, change.transaction, change.kept_version, change.kept_bytes)
+        for transaction in self.transactions:
+            packer.numbers += (transaction.id, transaction.wall_ms, transaction.is_outside)
+            packer.strings.append(transaction.outside_key)
         return packer.packed()
 
     @classmethod
@@ -124,6 +164,19 @@ class HistoryPage(NamedTuple):
         summary = b""
         if unpacker.has_strings:
             (summary,) = unpacker.strings(1)
+        detailed_from_ms, transactions = NOT_COVERED, []
+        if not unpacker.is_exhausted:
+            detailed_from_ms, detailed_count, transaction_count = unpacker.numbers(3)
+            for _ in range(detailed_count):
+                at, transaction, kept_version, kept_bytes = unpacker.numbers(4)
+                if at >= count:
+                    raise MalformedFrame("a page of the history has details of a change that it lacks")
+                changes[at] = changes[at]._replace(
+                    transaction=transaction, kept_version=kept_version, kept_bytes=kept_bytes
+                )
+            for outside_key in unpacker.strings(transaction_count):
+                transaction, wall_ms, is_outside = unpacker.numbers(3)
+                transactions.append(LoggedTransaction(transaction, wall_ms, bool(is_outside), outside_key))
         return cls(
             changes=changes,
             upto=upto,
@@ -134,4 +187,6 @@ class HistoryPage(NamedTuple):
             now_ms=now_ms,
             summary=summary,
             ends_inside_entry=ends_inside_entry,
+            transactions=transactions,
+            detailed_from_ms=detailed_from_ms,
         )

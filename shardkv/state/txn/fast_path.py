@@ -36,6 +36,7 @@ from shardkv.wire.kv.transactions import (
     RESOLVE_REQUEST,
     ParticipantStatus,
     ResolveAction,
+    unpack_prepare,
 )
 
 COMMIT = bytes([ResolveAction.COMMIT])
@@ -133,6 +134,7 @@ def apply_fast_path(  # Hot path: runs twice per participant.
     start, end = descriptor.start, descriptor.end
     session, acked_below = section.session, section.acked_below
     changes = batch.changes
+    details = batch.details
     lock_table = participants.lock_table
     resolved = RESOLVED + descriptor.end
     # This is `layout.participant_key` without the number.
@@ -214,6 +216,8 @@ def apply_fast_path(  # Hot path: runs twice per participant.
                 encoded = packed.encode()
                 changes[prefix + number.to_bytes(8, "big")] = encoded
                 store.charged_bytes += sum(map(len, expected)) + len(encoded)
+                if details is not None and details.retains_any(written):
+                    details.record_vote(session, number, unpack_prepare(value).participants, written)
                 replies.append(VOTED_YES)
                 yes_votes += 1
                 continue
@@ -222,7 +226,11 @@ def apply_fast_path(  # Hot path: runs twice per participant.
             if isinstance(participant, Participant):
                 participant = PackedPrepared.from_participant(participant)
             if isinstance(participant, PackedPrepared):
-                batch.write(participant.writes, participant.values)
+                if details is None:
+                    batch.write(participant.writes, participant.values)
+                else:
+                    with details.cross_group(session, participant.first_number, participant.writes):
+                        batch.write(participant.writes, participant.values)
                 lock_table.remove(participant.writes, participant.reads, ())
                 encoded = participant.encode_committed()
                 changes[prefix + number.to_bytes(8, "big")] = encoded

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from math import inf
+from contextlib import AbstractContextManager
 
 from shardkv.raft.sessions import SessionClock, SessionEntry
 from shardkv.state import journal, layout
@@ -30,7 +31,7 @@ from shardkv.state.txn.participant import (
     prepare,
 )
 from shardkv.state.txn.single_group import RANGE_COST_BYTES, RESTORING, unpack_at_level
-from shardkv.state.values import ValueBatch
+from shardkv.state.values import NOT_RECORDED, ValueBatch
 from shardkv.state.write_context import (
     BAD_OPERATION,
     FRAME_BYTES,
@@ -107,6 +108,18 @@ class GroupShardStore:
             self._expiry.revoke_holders(self._descriptor, (key,))
         else:
             self._expiry.change(self._descriptor, {key: ttl_ms}, (key,) if is_same else ())
+
+    def record_vote(self, participant: Participant) -> None:
+        details = self._batch.details
+        if details is not None:
+            session, number = participant.session, participant.number
+            details.record_vote(session, number, participant.participant_list, participant.writes)
+
+    def committing(self, participant: Participant) -> AbstractContextManager[None]:
+        details = self._batch.details
+        if details is None:
+            return NOT_RECORDED
+        return details.cross_group(participant.session, participant.participant_list.first, participant.writes)
 
     def has_ttl(self, key: bytes) -> bool:
         return self._expiry.has_ttls(self._descriptor) and self._expiry.ttl_ms(key) is not None

@@ -23,6 +23,7 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import chain
@@ -237,6 +238,11 @@ class PackedPrepared:
     def issued_ms(self) -> int:
         return int.from_bytes(self.header[:8], "little")
 
+    @property
+    def first_number(self) -> int:
+        """The number of the transaction's first participant."""
+        return int.from_bytes(self.header[8:16], "little")
+
     def encode(self) -> bytes:  # Hot path: runs per participant.
         """The same bytes as `Participant.encode`.
 
@@ -283,6 +289,12 @@ class ShardStore(Protocol):
 
         An equal value with a TTL is an EXPIRE, which keeps the key's version, unless `is_rewritten` is set.
         """
+
+    def record_vote(self, participant: Participant) -> None:
+        """Tell the change log that the participant votes yes."""
+
+    def committing(self, participant: Participant) -> AbstractContextManager[None]:
+        """Tell the change log that the puts of this block commit the participant."""
 
     def has_ttl(self, key: bytes) -> bool: ...
 
@@ -641,6 +653,7 @@ def prepare(
         )
 
     # It votes yes. Adding it locks its keys.
+    primary.record_vote(unsplit)
     for participants, store, shard in shards:
         piece = unsplit if len(shards) == 1 else unsplit.within(shard.start, shard.end)
         if piece is not None:
@@ -664,8 +677,9 @@ def _apply_writes(store: ShardStore, participant: Participant) -> Participant:
     """Apply the writes of a participant that was removed from its shard, unless it has already committed."""
     if participant.state is ParticipantState.PREPARED:
         read = set(participant.reads)
-        for key, value in participant.writes.items():
-            store.put(key, value, participant.ttls_ms.get(key, NO_EXPIRY), is_rewritten=key in read)
+        with store.committing(participant):
+            for key, value in participant.writes.items():
+                store.put(key, value, participant.ttls_ms.get(key, NO_EXPIRY), is_rewritten=key in read)
         participant.mark_committed()
     return participant
 

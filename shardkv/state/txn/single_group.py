@@ -25,7 +25,7 @@ from shardkv.state import journal, layout
 from shardkv.state.expiry import Expiry
 from shardkv.state.ownership import Ownership, ShardDescriptor, State
 from shardkv.state.txn.lock_table import LockTable
-from shardkv.state.values import ValueBatch
+from shardkv.state.values import NOT_RECORDED, ValueBatch
 from shardkv.state.write_context import BAD_OPERATION, FRAME_BYTES, OK, OK_PREFIX
 from shardkv.wire.kv.effects import apply_write
 from shardkv.wire.kv.features import Feature
@@ -244,7 +244,16 @@ class SingleGroupTransactions:
             or self._batch.values(read) != expected
         ):
             return 0
-        self._batch.write(written, values)
+        details = self._batch.details
+        if details is not None and details.retains_any(written):
+            for transaction in transactions:
+                own_puts = unpack_puts([transaction])
+                assert own_puts is not None, "each of several simple transactions is simple"
+                _, _, own_keys, own_values = own_puts
+                with details.single_group(own_keys):
+                    self._batch.write(own_keys, own_values)
+        else:
+            self._batch.write(written, values)
         self._expiry.clear(primary, written)
         self._outcomes[Status.OK] += len(transactions)
         return read_bytes
@@ -294,17 +303,20 @@ class SingleGroupTransactions:
         if outcome.status:
             return bytes([outcome.status]) + outcome.key, self._read_bytes
         changes = self._changed_values(body, outcome.changes, current) if is_full else outcome.changes
-        batch.write(list(changes), list(changes.values()))
-        for descriptor in shards:
-            if descriptor.state is State.LENDING:
-                self._journal_changes(descriptor, outcome.changes)
-            if outcome.ttls_ms or self._expiry.has_ttls(descriptor):
-                ttls_ms = ttls_of(body, outcome, is_full)
-                own_ttls_ms = {key: ttl for key, ttl in ttls_ms.items() if descriptor.contains(key)}
-                same_value = own_ttls_ms.keys() - changes.keys()
-                self._expiry.change(descriptor, own_ttls_ms, same_value)
-                same_ttl = [key for key in outcome.changes if key not in ttls_ms and descriptor.contains(key)]
-                self._expiry.revoke_holders(descriptor, same_ttl)
+        with NOT_RECORDED if batch.details is None else batch.details.single_group(outcome.changes):
+            batch.write(list(changes), list(changes.values()))
+            for descriptor in shards:
+                if descriptor.state is State.LENDING:
+                    self._journal_changes(descriptor, outcome.changes)
+                if outcome.ttls_ms or self._expiry.has_ttls(descriptor):
+                    ttls_ms = ttls_of(body, outcome, is_full)
+                    own_ttls_ms = {key: ttl for key, ttl in ttls_ms.items() if descriptor.contains(key)}
+                    same_value = own_ttls_ms.keys() - changes.keys()
+                    self._expiry.change(descriptor, own_ttls_ms, same_value)
+                    same_ttl = [
+                        key for key in outcome.changes if key not in ttls_ms and descriptor.contains(key)
+                    ]
+                    self._expiry.revoke_holders(descriptor, same_ttl)
         reply = OK_PREFIX + pack_write_results(outcome.results) if is_full else OK
         return reply, self._read_bytes
 

@@ -12,6 +12,7 @@ Every key holds a list, and every write appends to it, so the final values give 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
 from math import inf
@@ -77,6 +78,12 @@ class Shard(KeyRange):
 
     def deadline_version(self, key: bytes) -> bytes | None:
         return None
+
+    def record_vote(self, participant: Participant) -> None:
+        """The model has no change log."""
+
+    def committing(self, participant: Participant) -> nullcontext[None]:
+        return nullcontext()
 
     def has_ttl(self, key: bytes) -> bool:
         return False

@@ -1,0 +1,127 @@
+"""Folds the logged changes of one key into what an undo needs to know about it. This module is pure.
+
+An undo (`api.py`) returns keys to their state before a *period*, in which somebody made a mistake. A key's
+first change in the period supplies that state, and its last logged change the version that it should have now:
+
+    in the period   "a" -> "b", version 7     previous = "a"
+    in the period   "b" -> "c", version 8     version = 8
+    after it        "c" -> "d", version 9     version = 9, and is_written_later, so `rules.py` spares the key
+
+A change of only the TTL has no values. If it comes first, it supplies the earlier TTL, and the key's next write
+the earlier value. Without such a write, the key still has that value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from shardkv.client.legacy import MIN_FENCE
+from shardkv.client.undo.pager import TimedChange
+from shardkv.wire.kv.history import PreviousTtl
+from shardkv.wire.kv.versions import ABSENT
+
+MAX_TOKEN_DIGITS = len(str(1 << 64))
+
+
+class ChangeFacts(NamedTuple):
+    """A change without its values."""
+
+    key: bytes
+    wall_ms: int
+    transaction_id: int  # It is 0 for a change that needs no other to be whole.
+    is_write: bool  # False if only the TTL has changed.
+    is_value_known: bool
+    is_ttl_known: bool
+    deadline: float | None
+    version: int
+    value_hash: int
+    value_bytes: int
+    replaces_lock: bool
+    is_expiry: bool
+
+
+@dataclass(slots=True)
+class KeyRecord:
+    """A key's state before the period, and what the log knows about its present state."""
+
+    key: bytes
+    is_ttl_known: bool  # False if the log does not say whether the earlier value had a TTL.
+    deadline: float | None  # When that value would expire, by the client's monotonic clock (`pager.py`).
+    first_write: int = 0  # The number of the change that has replaced that value, or 0 if the key still has it.
+    is_value_known: bool = True  # False if the log lacks that value. `previous` then means nothing.
+    version: int = ABSENT  # The version after the last logged change, or `ABSENT` if that was a deletion.
+    value_hash: int = 0  # The `hash` of the value after the last write.
+    value_bytes: int = 0  # The size of the value after the last change.
+    was_lock: bool = False  # Whether one of its changes has replaced a lock.
+    is_written_later: bool = False  # Whether it has changed after the period, other than by expiring.
+
+    # The plan (`plan.py`) supplies these.
+    is_outside: bool = False  # Whether one of its transactions may have written keys outside the undo's range.
+    outside_key: bytes = b""  # One of those keys, if it is known.
+    unit: int = 0  # Keys with the same number must be reverted together.
+    previous: bytes | None = None  # The value that `first_write` has replaced, or None if the key was absent.
+
+
+def facts_of(change: TimedChange) -> ChangeFacts:
+    is_write = not change.kept_version
+    was_absent = is_write and change.previous is None
+    version = ABSENT if change.value is None else change.version
+    return ChangeFacts(
+        key=change.key,
+        wall_ms=change.wall_ms,
+        transaction_id=change.transaction,
+        is_write=is_write,
+        is_value_known=change.is_previous_known,
+        is_ttl_known=was_absent or change.previous_ttl != PreviousTtl.UNKNOWN,
+        deadline=change.deadline,
+        version=change.kept_version or version,
+        value_hash=hash(change.value),
+        value_bytes=change.kept_bytes or len(change.value or b""),
+        replaces_lock=_replaces_lock(change),
+        is_expiry=is_write and _is_expiry(change),
+    )
+
+
+def fold(changes: Iterable[tuple[int, ChangeFacts]], period_ms: range) -> tuple[KeyRecord | None, list[int]]:
+    """Fold a key's numbered changes. Returns its record, if it has changed in the period, and the ids of the
+    transactions that have changed it then.
+    """
+    record = None
+    transactions = []
+    for number, change in changes:
+        is_in_period = change.wall_ms in period_ms
+        if record is None:
+            if not is_in_period:
+                continue
+            record = KeyRecord(change.key, change.is_ttl_known, change.deadline)
+        if change.is_write:
+            if not record.first_write:
+                record.first_write = number
+                record.is_value_known = change.is_value_known
+            record.value_hash = change.value_hash
+        record.value_bytes = change.value_bytes
+        record.version = change.version
+        record.was_lock |= bool(change.replaces_lock)
+        if not is_in_period:
+            record.is_written_later |= not change.is_expiry
+        elif change.transaction_id:
+            transactions.append(change.transaction_id)
+    return record, transactions
+
+
+def _is_expiry(change: TimedChange) -> bool:
+    """Whether the key has expired. That is no write to spare, because the mistake may have set the TTL."""
+    # A tick deletes a key twice if it has two timers, and the second deletion replaces nothing.
+    was_absent = change.previous is None and change.is_previous_known
+    return change.value is None and (change.previous_ttl == PreviousTtl.DUE or was_absent)
+
+
+def _replaces_lock(change: TimedChange) -> bool:
+    """Whether the previous value was a lock. If the row does not say, a leading fencing token counts as one."""
+    if change.previous_ttl != PreviousTtl.UNKNOWN:
+        return change.previous_ttl == PreviousTtl.LOCK
+    head = (change.previous or b"")[: MAX_TOKEN_DIGITS + 1]
+    number, space, _ = head.partition(b" ")
+    return bool(space) and number.isdigit() and MIN_FENCE <= int(number) < change.version
