@@ -64,7 +64,7 @@ async def _require_versions(session: Session, timeout: float, deadline: float) -
 
 
 def describe_losses(old: Retention, new: Retention) -> list[str]:
-    """A warning for each way in which the new rule retains less than the old one."""
+    """Describe each way in which the new rule retains less than the old one."""
     if not old.prefixes:
         return []
     dropped = ", ".join(quote_key(each) for each in old.prefixes if not each.startswith(new.prefixes))
@@ -73,8 +73,8 @@ def describe_losses(old: Retention, new: Retention) -> list[str]:
     losses = []
     if dropped:
         losses.append(
-            f"with the new rule, the changes of {dropped} are no longer retained, except under the new "
-            "prefixes. Each rule replaces the last one, so name all prefixes"
+            f"the new rule drops {dropped}, which deletes those retained changes, except under the new "
+            "prefixes (each rule replaces the last one, so name all prefixes)"
         )
     if new.minutes < old.minutes:
         losses.append(

@@ -20,8 +20,8 @@ from contextlib import suppress
 from math import inf
 from operator import attrgetter
 
-from shardkv.raft.errors import RaftError
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
 from shardkv.server._large_entries import count_that_fits
 from shardkv.server.service import CallHandler, Service, StatusRequest

@@ -75,7 +75,7 @@ admin retain config/
 put config/a 1
 history config/ --since 1h
 undo config/ --since 1h --partial --yes
-admin retain --clear
+admin retain --clear --yes
 admin auto off
 admin history
 admin heat

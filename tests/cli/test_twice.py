@@ -70,7 +70,7 @@ BY_HAND = [
     Row("admin retain data/"),
     Row("delete --prefix data/", before=note_time),
     Row("undo data/ --since {noted_time} --yes"),
-    Row("admin retain --clear"),
+    Row("admin retain --clear --yes"),
     Row("load data.jsonl"),
     Row("dump dumped.jsonl"),
     Row(f"admin tx resolve {'0' * 32}-1"),

@@ -123,7 +123,7 @@ DATA = [
         "undo data/ --since {noted_time} --yes", WITH_CONTROLLERS, ALL_NODES, shows=f"{len(KEYS)} keys restored"
     ),
     command("load data.jsonl", WITH_CONTROLLERS, ALL_NODES, shows=str(len(KEYS))),
-    command("admin retain --clear", WITH_CONTROLLERS, ALL_NODES),
+    command("admin retain --clear --yes", WITH_CONTROLLERS, ALL_NODES),
     command("queue jobs", WITH_CONTROLLERS, shows="0 waiting"),
     command("holder job", WITH_CONTROLLERS, shows="mine", before=[hold_lock]),
 ]

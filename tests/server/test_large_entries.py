@@ -131,7 +131,7 @@ async def test_history_and_undo_pass_divided_entries(world):
     await append_to_all(clerk)
     expected = [(key, VALUE + b"x" * count, VALUE + b"x" * (count + 1)) for count in (0, 1) for key in KEYS]
     assert await listed(clerk, "a/", since) == [(b"a/first", None, b""), *expected]
-    result = await clerk.undo("a/", since=since)
+    result = await clerk.undo("a/", since=since, partial=True)
     assert (result.counts["restored"], result.counts["deleted"]) == (len(KEYS), 1)
     assert [pair async for pair in clerk.scan(prefix="a/")] == [(key, VALUE) for key in KEYS]
 

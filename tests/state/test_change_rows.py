@@ -17,7 +17,7 @@ from tests.state.one_machine import TWO
 )
 def test_an_event_is_decoded_as_it_was_recorded(event):
     group = BareExpiry()
-    builder = RowBuilder(group.batch, group.expiry)
+    builder = RowBuilder(group.batch, group.expiry, index=1)
     builder.set_event(event)
     assert event_of(builder.row) == event
 
@@ -29,5 +29,5 @@ def test_no_more_previous_values_are_read_once_they_have_reached_the_limit(monke
     group = BareExpiry()
     versions = range(3 * PREVIOUS_KEYS_PER_READ)
     keys = [b"%d" % version for version in versions]
-    RowBuilder(group.batch, group.expiry).add_writes(keys, [b"1"] * len(keys), versions)
+    RowBuilder(group.batch, group.expiry, index=1).add_writes(keys, [b"1"] * len(keys), versions)
     assert len(group.engine.reads) == reads

@@ -187,6 +187,6 @@ class HistoryPage(NamedTuple):
             now_ms=now_ms,
             summary=summary,
             ends_inside_entry=ends_inside_entry,
-            transactions=transactions,
+            transactions=tuple(transactions),
             detailed_from_ms=detailed_from_ms,
         )

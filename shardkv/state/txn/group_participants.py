@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from math import inf
 from contextlib import AbstractContextManager
+from math import inf
 
 from shardkv.raft.sessions import SessionClock, SessionEntry
 from shardkv.state import journal, layout
