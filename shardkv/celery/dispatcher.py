@@ -119,6 +119,7 @@ class Dispatcher:
             self._report(f"Celery has started task {name} without a check of its claim, so it can repeat")
         self._withdraw_surplus()
         self._admit_waiting()  # The pool may have grown.
+        self._tasks.delete_ended_records()  # An earlier attempt may have failed.
 
     def _report(self, problem: str) -> None:
         if problem not in self._reported:

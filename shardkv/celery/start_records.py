@@ -92,7 +92,7 @@ class StartRecords:
             raise
 
     def delete_ended(self) -> None:
-        """Delete the ended records now. After an error, the next start or heartbeat tries again."""
+        """Delete the ended records now. After an error, they wait for the next call or start."""
         for queue_name, ended in self._ended.copy().items():
             try:
                 while ended:
@@ -116,7 +116,6 @@ class StartRecords:
                 pause = min(TUNING.retry_seconds, interval)
             else:
                 pause = interval
-                self.delete_ended()
 
 
 def _pop(records: deque[StartRecord]) -> StartRecord | None:

@@ -285,8 +285,7 @@ def test_the_record_of_an_ended_task_is_deleted_after_an_outage(app, new_worker,
     failures = fail(Atomic, "commit", Unavailable("down"))
     worker.end("a")
     worker.run_until(lambda: failures)
-    worker.connection.close()
-    assert not records(clerk)
+    until(lambda: worker.dispatcher.audit() or not records(clerk))
 
 
 @pytest.mark.costly

@@ -166,6 +166,20 @@ def test_each_pool_runs_tasks_and_a_warm_shutdown_loses_and_repeats_none(site, p
     assert "Traceback" not in worker.log and "compatible with shardkv" not in worker.log
 
 
+@pytest.mark.parametrize("pool", ["threads", "gevent", "solo"])
+def test_a_task_that_ends_during_a_warm_shutdown_leaves_no_record(site, pool):
+    name = f"ending-{pool}"
+    worker = site.worker(name, f"--pool={pool}", "-c1", "--without-mingle")
+    site.task("gated_with_early_ack", name, queue=name, ignore_result=True).delay()
+    until(lambda: site.runs(name))
+    worker.popen.terminate()
+    until(lambda: "Warm shutdown" in worker.log)
+    site.open_gate(name)
+    assert worker.popen.wait(WAIT) == 0, worker.log
+    store = site.app.connection().transport.store
+    assert store.clerk.count(prefix=store.folder("queues", name)) == 0
+
+
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_a_cold_shutdown_releases_the_running_and_the_prefetched_tasks(site, pool):
     name = f"cold-{pool}"
