@@ -352,7 +352,7 @@ class ClerkCore:
                 self._coordinator.withdraw(commit, make_error)
             return
         first = commit.unfinished_predecessor() or commit
-        if first.cause is WaitCause.LOCKED_KEY or first.waiter is DETACHED:
+        if first.cause is WaitCause.LOCKED_KEY or first.waiter is DETACHED or commit in self.orphans.held:
             self.operations.fail(commit, make_error())
 
     def finish_transaction(self, transaction: Operation) -> None:

@@ -56,6 +56,7 @@ class ClerkInternals:
         self.deadline, self.remaining = clerk._deadline, clerk._remaining
         self.submit, self.read_entries = clerk._submit, clerk._read_entries
         self.send, self.transact = clerk._send, clerk._transact
+        self.follow_orphans = clerk._follow_orphans
         self.take_snapshot, self.snapshot_from_token = clerk._take_snapshot, clerk._snapshot_from_token
 
     @property

@@ -91,6 +91,12 @@ class Orphans:
             return True
         return not self._operations.last_writes.keys().isdisjoint(keys) or bool(self._written_keys_in(spans))
 
+    def keys_with_orphans(self, keys: Collection[bytes]) -> set[bytes]:
+        """Return those of the keys for which a transaction's read would wait."""
+        if not self.may_exist(keys, ()):
+            return set()
+        return {key for key in keys if self._at([key], ()) or self._wide_at([key], ())}
+
     def ahead_of(self, write: Operation, may_overtake: bool) -> list[Operation]:
         """Return the orphans that a new write must wait for, apart from those that its chains cover.
 

@@ -61,6 +61,8 @@ class QueueClerk(Protocol):
 
     async def find_unreadable(self, keys: Collection[bytes], timeout: float) -> set[bytes]: ...
 
+    def keys_with_orphans(self, keys: Collection[bytes]) -> set[bytes]: ...
+
     async def run_attempts(
         self, attempt: Callable[[ProxyTransaction, BufferedExecutor], Awaitable[None]], keys: Collection[bytes]
     ) -> None: ...
@@ -133,10 +135,10 @@ class KeyQueue:
         if self._probes_writes:
             commands = await self._release_unwritable(commands)
         keys = {key for command in commands for key in command.footprint.keys}
-        unreadable: set[bytes] = set()
+        unreadable = self.clerk.keys_with_orphans(keys)
         if unchecked := sorted(keys - self._readable - {self.key}):
             timeout = SHORT_WAIT_SHARE * self.clerk.timeout
-            unreadable = await self.clerk.find_unreadable([self.key, *unchecked], timeout)
+            unreadable |= await self.clerk.find_unreadable([self.key, *unchecked], timeout)
         if self.key in unreadable:  # All must wait, as in an election. Afterwards they are faster together.
             self._readable = {self.key}
             return

@@ -156,7 +156,7 @@ class WatchedKeys:
                     self._on_present(prefix + name)
             return reply
 
-        return RangeWork(run)
+        return replace(work, run=run)
 
 
 def _listed_names(reply: Reply) -> list[bytes]:

@@ -163,7 +163,10 @@ class ProxyClerk(LoginClerk):
                 with suppress(InSeveralGroups, KeysBlocked):
                     replies = await self.commit_blind(writes, fingerprints)
                     return otherwise if replies is None else join(replies)
-            case RangeWork(run):
+            case RangeWork(run, deleted_spans):
+                await self._internals.follow_orphans(
+                    (), deleted_spans, self._internals.deadline(self.time_left())
+                )
                 self._lift_deadline()
                 return await run(self)
             case AtomicWork():
@@ -471,6 +474,10 @@ class ProxyClerk(LoginClerk):
         with ReadBudget():
             reads = await self.read_batch([(TTL, key, b"") for key in keys if key not in too_long], timeout)
         return too_long | {read.key for read in reads if isinstance(read.result, Exception)}
+
+    def keys_with_orphans(self, keys: Collection[bytes]) -> set[bytes]:
+        """The keys that have a write of unknown outcome, for which a transaction's read would wait."""
+        return self._internals.clerk_core.orphans.keys_with_orphans(keys)
 
     async def validate_reads(self, expected: Expected) -> bool:
         """Whether reads alone prove that all expectations were true at one instant during this call."""

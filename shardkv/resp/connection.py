@@ -434,7 +434,7 @@ class Connection(asyncio.Protocol):
         elif session.clerk is not None and name in COMMANDS:
             self._start_on_keys(session.clerk)
         elif name == b"MULTI" and len(self._commands[0]) == 1 and self._may_begin_transaction():
-            if not self._start_mixed(1, 0):
+            if rejection or not self._start_mixed(1, 0):
                 self._commands.popleft()
                 self._reply(session.begin_transaction())  # This saves a task.
         else:
@@ -653,6 +653,7 @@ class Connection(asyncio.Protocol):
             assert isinstance(outcome, ShardKVError)
             if isinstance(outcome, OutcomeUnknown):
                 self._rejection = BEHIND_UNKNOWN
+                self._session.on_unknown_outcome()
             if isinstance(outcome, PermissionDenied):
                 self._session.on_denied(str(outcome))
             outcome = error_reply(outcome, self._session.has_login)

@@ -139,7 +139,8 @@ class MixedBatches:
         try:
             await clerk.run_attempts(attempt, (), ATTEMPTS_WITH_TURNS if may_take_turns else 1)
         except (CommandError, ShardKVError) as error:
-            self._window.reset()
+            if isinstance(error, CommandError):  # It has read too much, or its replies have no room.
+                self._window.reset()
             self.paused_commands = max(command_count, PAUSE_COMMANDS)
             if isinstance(error, OutcomeUnknown) and has_writes:
                 return [_unknown(*pair, error) for pair in zip(units, outcomes, strict=False)], error

@@ -37,6 +37,7 @@ AFTER_MULTI = frozenset((b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"RESET", b"QU
 # These commands do not test whether the cluster admits anonymous clients, because a login may follow.
 BEFORE_LOGIN = frozenset((b"AUTH", b"HELLO", b"QUIT", b"CLIENT"))
 NO_LOGIN = "NOAUTH Authentication required."
+LOGIN_AFTER_UNKNOWN = "ERR a write of this connection had an unknown outcome: log in on a new connection"
 
 
 class SessionHost(Protocol):
@@ -70,6 +71,8 @@ class Session:
         self._watched_bytes = 0
         self.has_login = self.has_failed_login = False
         self._name = b""
+        # The clerk that has had a write of unknown outcome. No other would keep later commands behind that.
+        self._bound_clerk: ProxyClerk | None = None
 
     @property
     def held_bytes(self) -> int:
@@ -93,6 +96,10 @@ class Session:
         self.clerk, self.has_login = clerk, bool(user)
         self._inbound.set_auth_state(AuthState.KNOWN, clerk.verified_user)
         self._proxy.audit.on_login(self._inbound, clerk.verified_user)
+        self.is_over |= self._bound_clerk not in (None, clerk)
+
+    def on_unknown_outcome(self) -> None:
+        self._bound_clerk = self.clerk
 
     def on_denied(self, reason: str) -> None:
         """Record that a command was denied."""
@@ -210,6 +217,7 @@ class Session:
                 )
             raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
         self._use(clerk, name.decode())
+        self._require_clerk()
         return OK
 
     async def _select(self, arguments: list[bytes]) -> Reply:
@@ -274,10 +282,12 @@ class Session:
     # ---- Transactions and scripts
 
     def _require_clerk(self) -> ProxyClerk:
-        """The client's clerk. Raises CommandError if a login is required."""
+        """The client's clerk. Raises CommandError if a login is required, or has changed too late."""
         if self.clerk is None:
             self.on_denied(NO_LOGIN)
             raise CommandError(NO_LOGIN)
+        if self._bound_clerk not in (None, self.clerk):
+            raise CommandError(LOGIN_AFTER_UNKNOWN)
         return self.clerk
 
     async def _multi(self, arguments: list[bytes]) -> Reply:

@@ -68,17 +68,16 @@ Expected = Sequence[tuple[bytes, bytes | None]]
 class ProxyTransaction(AsyncTransaction):
     """A transaction with the proxy's limits."""
 
-    commit_deadline: float | None = (
-        None  # If set, it replaces the deadline of `end_by` for a commit that writes.
-    )
-    check_commit: Callable[[], None] | None = None  # It runs after a wait for a turn to commit, and may raise.
+    commit_deadline: float | None = None
+    """If set, it replaces the deadline of `end_by` for a commit that writes, once that has had its turn."""
+    check_commit: Callable[[], None] | None = None
+    """It runs after a wait for a turn to commit, and may raise an error instead."""
+    transient_keys: Sequence[bytes] = ()
+    """The keys that it has put and then deleted. Their groups must see both, or WATCH would miss them."""
 
     def take_no_turns(self) -> None:
         """Do not queue at contended keys, nor make other transactions queue there."""
         self._may_queue = False
-
-    transient_keys: Sequence[bytes] = ()
-    """The keys that it has put and then deleted. Their groups must see both, or WATCH would miss them."""
 
     def end_by(self, deadline: float) -> None:
         """Limit its reads, its commit, and the wait for the next attempt's turn."""

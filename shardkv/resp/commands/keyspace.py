@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -64,6 +64,8 @@ class RangeWork:
     """The work of a command that scans a range of keys. It cannot be part of a transaction."""
 
     run: Callable[[AsyncShardClerk], Awaitable[Reply]]
+    # The ranges in which it deletes the keys that a scan finds. A scan waits for no write of unknown outcome.
+    deleted_spans: Sequence[tuple[bytes, bytes]] = ()
 
 
 def _ranges(prefix: bytes, literal: bytes = b"") -> list[tuple[bytes, bytes]]:
@@ -115,6 +117,12 @@ def keys(arguments: list[bytes], prefix: bytes) -> RangeWork:
         return [*[key async for key in matching(clerk, prefix, arguments[0])]]
 
     return RangeWork(run)
+
+
+def spans_of(prefix: bytes, pattern: bytes) -> list[tuple[bytes, bytes]]:
+    """The ranges that contain all keys of a database which match a glob pattern."""
+    literal, _ = glob(pattern)
+    return list(_ranges(prefix, literal))
 
 
 async def matching(clerk: AsyncShardClerk, prefix: bytes, pattern: bytes) -> AsyncIterator[bytes]:

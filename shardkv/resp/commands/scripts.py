@@ -12,7 +12,7 @@ from functools import partial
 from hashlib import blake2b, sha1
 
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.resp.commands.keyspace import RangeWork, matching
+from shardkv.resp.commands.keyspace import RangeWork, matching, spans_of
 from shardkv.resp.commands.numbers import parse_integer, supported_ttl
 from shardkv.resp.replies import OK, CommandError, Reply
 from shardkv.resp.work import (
@@ -126,7 +126,7 @@ def _delete_matching(keys: list[bytes], arguments: list[bytes], prefix: bytes) -
                 batch.delete(key)
         return sum(result is True for result in batch.results)
 
-    return RangeWork(run)
+    return RangeWork(run, spans_of(prefix, pattern))
 
 
 # ---- A sliding-window rate limiter
