@@ -4,6 +4,7 @@ import asyncio
 import io
 from random import Random
 
+from shardkv.client.orphans import Barrier
 from shardkv.proxy.audit import CallerAudit
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix
@@ -55,6 +56,12 @@ def slow_down(proxy, seconds):
     core.dispatcher.route = lambda *arguments: core.loop.call_later(seconds, route, *arguments)
 
 
+def intercept_commits(proxy, commit):
+    """Pass the commits of optimistic transactions to `commit`, instead of the clerk's `_send`."""
+    send = proxy.clerk._send
+    proxy.clerk._send = lambda make, timeout: (send if make.func is Barrier else commit)(make, timeout)
+
+
 def record_commits(proxy):
     """Returns a list that gets the body of each optimistic transaction that the proxy tries to commit."""
     bodies, send = [], proxy.clerk._send
@@ -63,7 +70,7 @@ def record_commits(proxy):
         bodies.append(make.args[0])
         return send(make, timeout)
 
-    proxy.clerk._send = record
+    intercept_commits(proxy, record)
     return bodies
 
 

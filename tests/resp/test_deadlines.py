@@ -11,7 +11,7 @@ from shardkv.wire.kv.frames import Status
 from tests.helpers.cases import cases
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands
-from tests.resp.simulated import kind_of, multi, now, slow_down, start_proxy, with_dead_group
+from tests.resp.simulated import intercept_commits, kind_of, multi, now, slow_down, start_proxy, with_dead_group
 from tests.sim.world import in_world
 
 pytestmark = pytest.mark.costly
@@ -34,7 +34,7 @@ def test_all_round_trips_and_attempts_of_a_command_share_one_timeout(is_first_co
             await asyncio.sleep(min(0.3, timeout))
             return Status.CAS_FAILED, b"0/a"
 
-        proxy.clerk._send = lose
+        intercept_commits(proxy, lose)
         if not is_first_command:
             await client("PING")
         began = now()
@@ -169,7 +169,7 @@ async def test_a_quick_refusal_does_not_shorten_the_timeouts_behind_it(world):
     async def refuse(make, timeout):
         raise Overloaded("the group is busy", 1.0)
 
-    proxy.clerk._send = refuse
+    intercept_commits(proxy, refuse)
     replies = await proxy.connect().pipeline([ADD, *[["INCR", "a"], ["GET", "a"]] * 3])
     assert list(map(kind_of, replies)) == ["-UNAVAILABLE", *["OK"] * 6]
 
@@ -230,7 +230,7 @@ def test_a_pause_in_reading_does_not_make_a_half_close_look_like_giving_up(monke
         async def conflict_once(make, timeout):
             return conflicts.pop() if conflicts else await send(make, timeout)
 
-        proxy.clerk._send = conflict_once
+        intercept_commits(proxy, conflict_once)
         for commands in [["GET", "a"]], [["INCR", "a"]], [ADD]:
             client.connection.data_received(encode_commands(commands))
         assert not client.is_reading

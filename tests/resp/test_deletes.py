@@ -8,7 +8,7 @@ import pytest
 from shardkv.resp import clerk
 from shardkv.resp.read_budget import ReadBudget
 from tests.resp.concurrency import spread
-from tests.resp.simulated import kind_of, multi, start_proxy
+from tests.resp.simulated import intercept_commits, kind_of, multi, start_proxy
 from tests.sim.world import in_world
 
 in_two_groups = in_world(shards=1, controllers=1, replicas=1)
@@ -54,5 +54,5 @@ async def test_many_conflicts_do_not_make_the_count_approximate(world):
             taken.append(await other.delete(f"0/{KEYS[len(taken)]}"))
         return await send(make, timeout)
 
-    proxy.clerk._send = delete_one_first
+    intercept_commits(proxy, delete_one_first)
     assert await proxy.connect()("DEL", *KEYS) + sum(taken) == len(KEYS)

@@ -13,7 +13,15 @@ from shardkv.resp.multi import KEPT_WORK_BYTES
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.raw_client import encode_commands
-from tests.resp.simulated import SimulatedProxy, kind_of, multi, now, record_commits, start_proxy
+from tests.resp.simulated import (
+    SimulatedProxy,
+    intercept_commits,
+    kind_of,
+    multi,
+    now,
+    record_commits,
+    start_proxy,
+)
 from tests.sim.cluster.entrance import Entrance
 from tests.sim.shared.access import GUEST, READER, access_control
 from tests.sim.shared.logins import clerk_for
@@ -251,7 +259,7 @@ async def test_a_rejected_commit_fails_only_the_commands_that_are_rejected_alone
             raise OutOfSpace("the disk is full")
         return await send(make, timeout)
 
-    proxy.clerk._send = accept_only_deletes
+    intercept_commits(proxy, accept_only_deletes)
     replies = await at_once(proxy, [ADD, [["GETDEL", "a"]], ADD])
     assert list(map(kind_of, replies)) == ["-OOM", "OK", "-OOM"]
 
@@ -266,7 +274,7 @@ async def test_one_rejected_command_does_not_make_a_crowd_time_out(world):
             raise OutOfSpace("the quota is used up")
         return await send(make, timeout)
 
-    proxy.clerk._send = enforce_quota
+    intercept_commits(proxy, enforce_quota)
     crowd = asyncio.ensure_future(at_once(proxy, [*[ADD] * 250, multi(*ADD, ["SET", "full", 1]), *[ADD] * 250]))
     await rate_of(proxy, ADD, 5, 4)  # These arrive while the halves commit, and must join only one of them.
     assert list(map(kind_of, await crowd)) == [*["OK"] * 250, "-OOM", *["OK"] * 250]
@@ -383,7 +391,7 @@ async def test_an_unknown_outcome_is_unknown_for_all_and_is_not_repeated(world):
             raise OutcomeUnknown("the reply was lost")
         return outcome
 
-    proxy.clerk._send = lose_second_reply
+    intercept_commits(proxy, lose_second_reply)
     assert list(map(kind_of, await at_once(proxy, [ADD] * 4))) == ["OK", *["-UNKNOWN"] * 3]
     assert await proxy.connect()("GET", "a") == b"4"
 
@@ -456,7 +464,7 @@ def test_a_conflict_ends_the_command_of_a_client_that_has_given_up(closes_after,
                 await world.clerk().incr("0/a", 100)
             return await send(make, timeout)
 
-        proxy.clerk._send = conflict_once
+        intercept_commits(proxy, conflict_once)
         clients = [proxy.connect() for _ in range(3)]
         for client in clients:
             client.connection.data_received(encode_commands(ADD))

@@ -12,6 +12,7 @@ from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import (
     count_bytes_read,
+    intercept_commits,
     kind_of,
     multi,
     now,
@@ -77,7 +78,7 @@ async def test_a_rejected_batch_fails_only_the_command_that_is_rejected_alone(wo
             raise OutOfSpace("the quota is used up")
         return await send(make, timeout)
 
-    proxy.clerk._send = enforce_quota
+    intercept_commits(proxy, enforce_quota)
     pairs = [["INCR", "a"], ["GET", "a"]] * 5
     replies = await client.pipeline([*pairs, ["MSET", "full", 1], *pairs])
     assert list(map(kind_of, replies)) == [*["OK"] * 10, "-OOM", *["OK"] * 10] and replies[-1] == b"10"
@@ -104,7 +105,7 @@ async def test_a_batch_with_an_unknown_outcome_is_not_repeated(world):
         await send(make, timeout)
         raise OutcomeUnknown("the reply was lost")
 
-    proxy.clerk._send = lose_reply
+    intercept_commits(proxy, lose_reply)
     *replies, behind = await client.pipeline([*[["INCR", "a"], ["GET", "a"], ["PING"]] * 4, ["DBSIZE"]])
     assert list(map(kind_of, replies)) == ["-UNKNOWN", "-UNAVAILABLE", "OK"] * 4
     assert behind == f"-{BEHIND_UNKNOWN}" and await world.clerk().get("0/a") == b"4"
