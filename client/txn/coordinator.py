@@ -81,6 +81,7 @@ from shardkv.wire.calls import Reason, Rejection
 from shardkv.wire.kv.frames import FIRST_KEY, GET, PREPARE, PREPARE_FULL, SETTLE, MalformedFrame, Status
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import (
+    MAX_GROUP_BYTES,
     MAX_PART_KEYS,
     MAX_PARTICIPANT_BYTES,
     MAX_PARTS,
@@ -421,7 +422,7 @@ class Coordinator:
             starts = [start for spans in state.attempt.spans for start, _ in spans]
             parts_by_shard = Counter(map(self._shard_of, starts))
             return max(parts_by_shard.values()) > MAX_SHARD_BYTES // MAX_PARTICIPANT_BYTES
-        return status == bytes([Status.VALUE_TOO_LARGE])
+        return status == bytes([Status.VALUE_TOO_LARGE]) and len(state.attempt.first_rejection()) > 1
 
     async def _read_value_sizes(
         self, transaction: TransactionOperation | IdempotentTransaction, deadline: float
@@ -625,6 +626,11 @@ class Coordinator:
             return None
         if status == Status.CAS_FAILED:
             return status, key
+        if status == Status.VALUE_TOO_LARGE and not key:
+            raise PartsTooLarge(
+                f"the transaction would hold more than {format_mib(MAX_GROUP_BYTES)} in one group, including "
+                "the stored values that it expires or appends to: write fewer keys at once"
+            )
         error = error_for_status(status)
         text = f"key {quoted(key)}, in a transaction: {error}"
         if status == Status.VALUE_TOO_LARGE:  # A participant votes so for its own size too.

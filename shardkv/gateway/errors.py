@@ -100,7 +100,7 @@ REJECTIONS: dict[int, tuple[ErrorCode, str]] = {
     Status.VALUE_TOO_LARGE: (
         ErrorCode.TOO_LARGE,
         "this write would make the value larger than the server allows, "
-        "which across groups is at most 8 MiB with its overhead, or a transaction's new values exceed 64 MiB",
+        "which across groups is at most 8 MiB with its overhead, or its transaction has too much data",
     ),
     Status.ABANDONED: (ErrorCode.REFUSED, "another call has used this identity: use a new `seq`"),
     Status.IDENTITY_REUSED: (

@@ -27,6 +27,7 @@ COUNT = "Transaction's reads and writes"
 SIZE = "Transaction's size"
 GROUPS = "Transaction's groups"
 SHARD_DATA = "Transaction's data in one shard"
+GROUP_DATA = "Transaction's data in one group"
 VALUE = "Value in a transaction"
 GRPC_READS = "Values that a gRPC `Txn` reads"
 
@@ -370,6 +371,29 @@ async def test_the_new_values_of_one_operation_are_limited_at_every_front_end(wo
     assert "64 MiB" in (await redis.pipeline([["MULTI"], *appends, ["EXEC"]]))[-1]
     assert await redis.pipeline(appends) == [MIB - 8] * 65, "nothing was appended, and a pipeline has no limit"
     assert await atomic_of(clerk, "append", keys[:64], b"2").execute() == [MIB - 7] * 64
+
+
+@below(GROUP_DATA)
+@above(GROUP_DATA)
+@cluster(groups=1, shards=24)
+async def test_small_parts_cannot_fill_many_shards_of_a_group(world):
+    await world.wait_for_levels()
+    clerk, prefixes = world.clerk(timeout=10), await key_in_each_shard(world)
+    keys, counters = keys_under(prefixes, 7 * 24), keys_under([prefix + b"n" for prefix in prefixes], 300)
+    await store(clerk, keys, bytes(MIB - 9))
+
+    def append(keys):  # The counters make it more than one operation.
+        atomic = atomic_of(clerk, "append", keys, b"1")
+        for counter in counters:
+            atomic.add(counter)
+        return atomic.commit()
+
+    async with refused(world, "more than 128 MiB in one group"):
+        await append(keys)
+    writes = [Write(key=key, append=b"1") for key in keys] + [Write(key=key, add=1) for key in counters]
+    assert (await failure(txn(world, writes, seq=1)))[1] == "too-large"
+    assert await append(keys[:127])
+    assert [len(await clerk.get(key)) for key in keys[126:128]] == [MIB - 8, MIB - 9]
 
 
 @below(VALUE)

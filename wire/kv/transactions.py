@@ -366,10 +366,12 @@ PREPARE_HEADER = struct.Struct("<QQHI")
 RESOLVE_REQUEST = struct.Struct("<BQ")  # The fields are the resolve action and issued_ms.
 # The maximum number of participants in one transaction.
 MAX_PARTS = 64
-# The next three decide votes, so they are part of the format.
+# The next four decide votes, so they are part of the format.
 # Once the participants of one shard exceed this many bytes, new ones vote no. It also limits the new values of
 # a single-group transaction.
 MAX_SHARD_BYTES = 64 << 20
+# Once one transaction's participants in a group exceed this many bytes, no further one may hold stored values.
+MAX_GROUP_BYTES = 128 << 20
 MAX_PARTICIPANT_BYTES = 8 << 20  # The limit for one participant, including the new values of its keys.
 PARTICIPANT_OVERHEAD_BYTES = 1000  # A fixed overhead that is added to the size of each participant.
 PREPARES = frozenset((PREPARE, PREPARE_FULL))  # The kinds of operation that prepare a participant.

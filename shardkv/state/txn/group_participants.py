@@ -43,12 +43,17 @@ from shardkv.state.write_context import (
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import NO_SESSION, PREPARE_FULL, SETTLE, MalformedFrame, Section
 from shardkv.wire.kv.transactions import (
+    MAX_GROUP_BYTES,
     MAX_PARTICIPANT_BYTES,
     ParticipantStatus,
+    Prepare,
     unpack_prepare,
     unpack_resolve,
 )
 from shardkv.wire.kv.ttl import NO_EXPIRY
+
+# A part may always exceed its request by this much, as for counters. This value is part of the format.
+MAX_SMALL_GROWTH_BYTES = 64 << 10
 
 
 class GroupShardStore:
@@ -126,13 +131,6 @@ class GroupShardStore:
 
     def deadline_version(self, key: bytes) -> bytes | None:
         return self._expiry.deadline_version(key)
-
-    def is_untouched(self, key: bytes, position: bytes) -> bool:
-        return self._batch.touches.is_untouched(key, position)
-
-    @property
-    def max_new_bytes(self) -> float:
-        return MAX_PARTICIPANT_BYTES if self._expiry.level >= Feature.BOUNDED_TRANSACTIONS.level else inf
 
     def save(self, participant: Participant) -> None:
         item = layout.participant_key(self._descriptor.shard, participant.session, participant.number)
@@ -366,13 +364,38 @@ class GroupParticipants:
         must_wait |= bool(self._barriers.standing) and self._barriers.blocks_transaction(body)
         version_of = context.version_of if self._batch.has_versions else None
         vote = prepare(
-            shards, section.session, number, request, body, section.acked_below, is_full, must_wait, version_of
+            shards,
+            section.session,
+            number,
+            request,
+            body,
+            section.acked_below,
+            is_full,
+            must_wait,
+            version_of,
+            is_untouched=self._batch.touches.is_untouched,
+            max_new_bytes=self._max_new_bytes(section.session, request),
         )
         for (other, store), shard in zip(stores, shards[1:], strict=True):
             context.charged_bytes += store.charged_bytes
             self._set_participants(other.shard, shard.participants)
             self._journal_changes(other, store)
         return vote
+
+    def _max_new_bytes(self, session: bytes, request: Prepare) -> float:
+        """The limit for a participant's new values.
+
+        Small parts that append to large values in many shards could otherwise fill each of them. So once a
+        transaction has `MAX_GROUP_BYTES` here, its further parts may hold little more than they bring.
+        """
+        if self._expiry.level < Feature.BOUNDED_TRANSACTIONS.level:
+            return inf
+        shards = self.by_shard.values()
+        if sum([shard.bytes for shard in shards]) > MAX_GROUP_BYTES:  # This is rare, and saves the search.
+            parts = [shard.find(session, number) for shard in shards for number in request.participants.numbers]
+            if sum(part.size for part in parts if part is not None) > MAX_GROUP_BYTES:
+                return min(len(request.packed_body) + MAX_SMALL_GROWTH_BYTES, MAX_PARTICIPANT_BYTES)
+        return MAX_PARTICIPANT_BYTES
 
     def _store(self, descriptor: ShardDescriptor, max_value: int = 0) -> GroupShardStore:
         return GroupShardStore(self._batch, self._sessions, self._clock, self._expiry, descriptor, max_value)

@@ -27,12 +27,21 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import chain
+from math import inf
 from typing import Any, ClassVar, NamedTuple, Protocol
 
 from shardkv.raft.sessions import MAX_SEQ_WINDOW, SessionEntry
 from shardkv.shardctrler.shard_map import KeyRange, inside, overlap
 from shardkv.state.txn.lock_table import LockTable, Range, deadline_range
-from shardkv.state.txn.single_group import TOO_LARGE, VersionLookup, evaluate, rewritten_keys, ttls_of
+from shardkv.state.txn.single_group import (
+    TOO_LARGE,
+    TouchLookup,
+    VersionLookup,
+    evaluate,
+    no_touches,
+    rewritten_keys,
+    ttls_of,
+)
 from shardkv.state.write_context import OK_PREFIX
 from shardkv.wire.kv.frames import FIRST_KEY, Status
 from shardkv.wire.kv.transactions import (
@@ -301,13 +310,6 @@ class ShardStore(Protocol):
     def deadline_version(self, key: bytes) -> bytes | None:
         """See `Expiry.deadline_version`."""
 
-    def is_untouched(self, key: bytes, position: bytes) -> bool:
-        """See `TouchRing.is_untouched`."""
-
-    @property
-    def max_new_bytes(self) -> float:
-        """The size of a participant's new values at which it votes no without computing the others."""
-
     def save(self, participant: Participant) -> None: ...
 
     def delete(self, session: bytes, numbers: Sequence[int]) -> None: ...
@@ -566,12 +568,15 @@ def prepare(
     is_full: bool = False,
     must_wait: bool = False,
     version_of: VersionLookup | None = None,
+    is_untouched: TouchLookup = no_touches,
+    max_new_bytes: float = inf,
 ) -> bytes:
     """Phase one: vote on a participant, exactly once. After a yes, its keys are locked.
 
     `shards` are the shards of its keys, or empty unless all of them lie in this group. The first one has the
     primary key and replies for the participant. Each shard stores its own keys of the participant, as after a
-    split. With `must_wait`, the vote is as if one of the keys were locked. For `version_of`, see `evaluate`.
+    split. With `must_wait`, the vote is as if one of the keys were locked. The last three arguments are
+    those of `evaluate`.
     """
     if not shards:
         return bytes([ParticipantStatus.SPREAD])
@@ -617,11 +622,13 @@ def prepare(
         is_full,
         primary.deadline_version,
         version_of,
-        primary.is_untouched,
-        primary.max_new_bytes,
+        is_untouched,
+        max_new_bytes,
     )
     if outcome.status != Status.OK:
-        key = body.primary_key if outcome is TOO_LARGE else outcome.key
+        # A vote without a key tells the clerk that smaller parts would not help.
+        is_part_too_large = outcome is TOO_LARGE and max_new_bytes == MAX_PARTICIPANT_BYTES
+        key = body.primary_key if is_part_too_large else outcome.key
         return _record_status(session_entries[0], number, bytes([ParticipantStatus.NO, outcome.status]) + key)
 
     # The commit must not fail, so the new values and TTLs are computed now, and stored with the participant.

@@ -60,6 +60,7 @@ from shardkv.wire.kv.versions import ANY_VERSION, expected_position, expected_ve
 
 Pairs = Iterable[tuple[bytes, bytes]]
 VersionLookup = Callable[[bytes], int]  # Returns the version of a key.
+TouchLookup = Callable[[bytes, bytes], bool]  # See `TouchRing.is_untouched`.
 
 READ_MODIFY_WRITE = frozenset((APPEND, INCR))  # The result of these writes depends on the previous value.
 # A fixed charge to the work budget for reading a range, in addition to its contents.
@@ -92,6 +93,11 @@ class Outcome:
 TOO_LARGE = Outcome(Status.VALUE_TOO_LARGE)
 
 
+def no_touches(key: bytes, position: bytes) -> bool:
+    """The `TouchLookup` of a caller that knows no touches, and so can rule none out."""
+    return False
+
+
 def evaluate(
     body: Body,
     get: Callable[[bytes], bytes | None],
@@ -100,7 +106,7 @@ def evaluate(
     is_full: bool = False,
     deadline_version_of: Callable[[bytes], bytes | None] = lambda key: None,
     version_of: VersionLookup | None = None,
-    is_untouched: Callable[[bytes, bytes], bool] = lambda key, position: False,
+    is_untouched: TouchLookup = no_touches,
     max_new_bytes: float = inf,
 ) -> Outcome:
     """Validate a transaction's read set, and compute its writes. Changes nothing.
@@ -108,7 +114,7 @@ def evaluate(
     `get` returns a key's value, and `walk` the pairs of a range in order. `is_full` means that the body has the
     full format, which allows TTLs, and that its caller wants the result of each write. For
     `deadline_version_of`, see `Expiry.deadline_version`. `version_of` is None if the group has no versions.
-    For `is_untouched`, see `TouchRing`. `max_new_bytes` limits the total size of the written keys' values.
+    `max_new_bytes` limits the total size of the written keys' values.
     """
     for key, expected in body.expected:
         value = get(key)
