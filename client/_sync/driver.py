@@ -15,14 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import gc
 import inspect
 import os
 import random
 import sys
 import threading
 import time
-import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
@@ -33,7 +31,6 @@ from threading import get_ident
 from typing import Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, ref
 
-from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.core import CLOSE_SECONDS
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
@@ -189,7 +186,7 @@ class Driver(ClerkBase):
 
     def _start_closing(self) -> LoopCall[None] | None:
         """Start to close the core, and return the call that does it, or None if there is nothing to close."""
-        # At exit, `_StopAtExit` decides when the leases are released, and the process closes the connections.
+        # At exit, `_StopAtExit` ends the registrations, locks expire, and the process closes the connections.
         if self._closed or _exiting_thread is not None or is_finalizing():
             return None
         forks.detect()
@@ -495,7 +492,6 @@ _starting = threading.RLock()
 _drivers = WeakValueDictionary[int, Driver]()  # The blocking clerks of this process, by their `id`.
 # Their cores, and those of dropped clerks that are still closing. Only the background thread adds to it.
 _cores = WeakSet[ExtendedCore]()
-_cores_at_exit: list[ExtendedCore] = []  # This keeps a core alive if the exit frees its clerk.
 
 
 def _reset_after_fork() -> None:
@@ -555,17 +551,12 @@ def _start_loop() -> asyncio.AbstractEventLoop:
 
 
 class _StopAtExit:
-    """Releases the clerks' leases and stops their thread, between the last `atexit` function and finalization.
+    """Ends all registrations and stops the clerks' thread, between the last `atexit` function and finalization.
 
     A running uvloop would call into an interpreter that no longer exists, and crash the process. An `atexit`
     function would be too early, because those that were registered before it run after it and may still use a
     clerk or rely on its locks. CPython releases the registered callables only when all have run, so the
     finalizer of one runs at the right time.
-
-    A lease keeps the frames of its holder alive, and with them their variables. Those are freed first, while
-    the leases are still renewed, because their finalizers may write what a lock protects. That happens on the
-    exiting thread, since an object such as a connection to SQLite rejects any thread but its own. These
-    finalizers cannot call a clerk, because a wait for a lock or for a dead cluster would hold up the exit.
 
     The thread blocks for good instead of ending. Its stack keeps the tasks and sockets of open clerks alive,
     which would each print a warning if they were collected.
@@ -573,7 +564,7 @@ class _StopAtExit:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, new_lock: Callable[[], threading.Lock]) -> None:
         self._loop, self._pid = loop, os.getpid()
-        self._listed, self._stopped, self._forever = new_lock(), new_lock(), new_lock()
+        self._stopped, self._forever = new_lock(), new_lock()
 
     def __call__(self) -> None:
         """Do nothing yet."""
@@ -585,49 +576,20 @@ class _StopAtExit:
             return
         global _exiting_thread, _is_stopped
         _exiting_thread = get_ident()
-        listed, stopped, forever = self._listed, self._stopped, self._forever
-        call_sites: list[CallSite] = []
+        stopped, forever = self._stopped, self._forever
 
-        async def list_holders() -> None:
-            for core in _cores:
-                _cores_at_exit.append(core)
-                core.keep_alive.is_exiting = True
-                call_sites.extend(core.keep_alive.call_sites())
-            listed.release()
-
-        async def block(keeps_locks: bool) -> None:
-            releases = [core.keep_alive.release_at_exit(keeps_locks, CLOSE_SECONDS) for core in _cores]
+        async def block() -> None:
+            releases = [core.keep_alive.release_at_exit(CLOSE_SECONDS) for core in _cores]
             await asyncio.gather(*releases, return_exceptions=True)
             stopped.release()
             forever.acquire()
 
         # The locks serve as events, which a release sets. Nobody sets the last one.
-        for event in (listed, stopped, forever):
+        for event in (stopped, forever):
             event.acquire()
-        LoopCall(self._loop, list_holders).start()
-        is_responsive = listed.acquire(timeout=STOP_SECONDS)
-        for call_site in call_sites:
-            call_site.forget_frames()
-        if call_sites:
-            gc.collect()  # This finalizes the variables that are part of a reference cycle.
-        LoopCall(self._loop, partial(block, _has_other_threads())).start()
-        stopped.acquire(timeout=STOP_SECONDS if is_responsive else 0)
+        LoopCall(self._loop, block).start()
+        stopped.acquire(timeout=STOP_SECONDS)
         _is_stopped = True  # Any earlier, a daemon thread would print a traceback during the releases.
-
-
-def _has_other_threads() -> bool:
-    """Return whether the program has a thread besides the caller's. The clerks' own threads do not count.
-
-    It recognizes threads by their stacks, because gevent replaces their ids.
-    """
-    known = {_has_other_threads.__code__, _run_forever.__code__}
-    for top in sys._current_frames().values():
-        stack = [frame for frame, _ in traceback.walk_stack(top)]
-        # DNS lookups and reads of TLS files run on threads that begin in `wire`.
-        is_lookup = stack[-1].f_globals.get("__name__", "").startswith("shardkv.wire.")
-        if not is_lookup and known.isdisjoint(frame.f_code for frame in stack):
-            return True
-    return False
 
 
 def _run_forever(loop: asyncio.AbstractEventLoop) -> None:

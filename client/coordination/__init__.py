@@ -3,8 +3,10 @@
 A caller that wants one passes these files in order:
 
     locks.py            the objects that `lock`, `semaphore` and `register` return
-    reentry.py          detects a caller that requests a lock which it already holds
+    holders.py          the acquisitions of one such object, and the rules for releasing them
     leases.py           acquires the key, renews it and releases it, on the event loop of the clerk's core
     lock_queue.py       waits in the leader's queue while another caller holds the key
     renewals.py         the one timer that renews all leases, and the claims on jobs
+
+`reentry.py` serves only the detection of nested transactions (`txn/blocks.py`).
 """

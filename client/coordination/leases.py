@@ -17,6 +17,8 @@ arrives.
 from __future__ import annotations
 
 import asyncio
+import logging
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -27,7 +29,6 @@ from typing import Protocol
 
 from shardkv.client import legacy
 from shardkv.client.coordination.lock_queue import Place, QueueClient
-from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.deadlines import clean_up_timeout
 from shardkv.client.errors import (
@@ -54,8 +55,11 @@ from shardkv.wire.kv.frames import GET, HOLD, RELEASE, RENEW, TTL, Limits, Statu
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS, Action, Outcome, lock_keys
 from shardkv.wire.kv.ttl import MAX_HOLD_MS, MIN_HOLD_MS, NUMBERED, pack_hold, pack_release, pack_renew
 from shardkv.wire.kv.watches import Span
+from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.platform import boot_time
 from shardkv.wire.util.shield import shielded
+
+log = logging.getLogger(__name__)
 
 # The default length of a lease, in seconds.
 DEFAULT_TTL = 15.0
@@ -80,6 +84,8 @@ class LeaseOptions:
     # A caller behind such a waiter checks at this interval that a slot is still free. So does one that waits
     # for another caller of its own lock object.
     free_slot_seconds: float = 0.1
+    # A clerk warns at most this often that a caller may be waiting for itself.
+    reentry_warning_seconds: float = 60.0
 
     def retry_seconds(self, ttl: float) -> float:
         """Return the delay after a renewal that has failed."""
@@ -200,6 +206,19 @@ def make_lock_request(
     )
 
 
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """Who has asked for a lease."""
+
+    runner: object  # The thread or task that waits for it.
+    is_block: bool  # Whether the caller has entered a `with` block, instead of calling `acquire`.
+
+    @property
+    def is_dedicated(self) -> bool:
+        """Whether the runner does only one job. Any other thread may belong to a pool, which runs many."""
+        return isinstance(self.runner, asyncio.Task) or self.runner is threading.main_thread()
+
+
 class Lease:
     """The client's state of one lease: a key that it holds, or a registration that it is trying to restore."""
 
@@ -217,7 +236,7 @@ class Lease:
         "valid_until",
     )
 
-    def __init__(self, request: LockRequest, key: bytes, on_lost: OnLost, caller: CallSite) -> None:
+    def __init__(self, request: LockRequest, key: bytes, on_lost: OnLost, caller: Caller) -> None:
         self.request, self.key, self.on_lost, self.caller = request, key, on_lost, caller
         # When the clerk began to reacquire this key without a break. None if a queue ensures fairness.
         self.streak_start: float | None = None
@@ -306,8 +325,8 @@ class LeaseKeepAlive:
         self._scheduler = scheduler
         self._releases: set[ReplyFuture] = set()
         self._streaks = legacy.LockStreaks()
+        self._reentry_warnings = LogThrottle(OPTIONS.reentry_warning_seconds)
         self.is_closed = False
-        self.is_exiting = False  # Once this is set, a collected lock leaves its release to `release_at_exit`.
 
     @property
     def is_forked(self) -> bool:
@@ -318,7 +337,7 @@ class LeaseKeepAlive:
             return True
         return False
 
-    async def acquire(self, request: LockRequest, on_lost: OnLost, caller: CallSite) -> Lease:
+    async def acquire(self, request: LockRequest, on_lost: OnLost, caller: Caller) -> Lease:
         """Wait until one of the keys is acquired for `caller`.
 
         Raises LockTimeout, ShardKVError, ValueError if a key is not a lock, or RuntimeError if the caller would
@@ -331,10 +350,8 @@ class LeaseKeepAlive:
                 if await self._try_acquire(lease):
                     return lease
         own = None if request.slots else self._locks.get(request.raw_name)
-        if own is not None and own.is_valid and caller.would_deadlock(own.caller):
-            # Check the key first: if another client has broken the lock, taking it again is not a reentry.
-            if await self._get(own.key, self.loop.time() + request.timeout) == own.value:
-                raise reentry_error(request, caller)
+        if own is not None and own.is_valid and own.caller.runner is caller.runner:
+            await self._check_reentry(request, own)
         place = Place(self.lock_queues, request.raw_name, request.slots, request.keys[0])
         try:
             lease = await self._acquire_in_turn(request, place, new_lease)
@@ -343,6 +360,19 @@ class LeaseKeepAlive:
             raise
         self.loop.call_soon(place.leave)  # Let the new holder run before it leaves the queue.
         return lease
+
+    async def _check_reentry(self, request: LockRequest, own: Lease) -> None:
+        """Reject a request from the task or thread that has acquired `own`, or warn if it may still succeed."""
+        if own.caller.is_block and own.caller.is_dedicated:
+            # Check the key first: if another client has broken the lock, taking it again is not a reentry.
+            if await self._get(own.key, self.loop.time() + request.timeout) == own.value:
+                raise reentry_error(request, own.caller)
+        elif request.wait != 0 and self._reentry_warnings.allows(self.loop.time()):
+            log.warning(
+                "%s: a thread or task waits for a lock that it has acquired itself. Locks are not reentrant,"
+                " so it waits until another one releases the lock",
+                request.name,
+            )
 
     async def _acquire_in_turn(
         self, request: LockRequest, place: Place, new_lease: Callable[[bytes], Lease]
@@ -501,22 +531,24 @@ class LeaseKeepAlive:
             if status == Status.OK:
                 lease.extend(sent_at, fence)
 
-    async def release(self, lease: Lease, error_type: type[BaseException] | None = None) -> bool:
-        """Release the key, wait for the reply, and return whether the lock had been lost.
+    async def release(self, leases: Sequence[Lease], error_type: type[BaseException] | None = None) -> bool:
+        """Release the keys, wait for the replies, and return whether any of the locks had been lost.
 
-        After a cancellation or a timeout, the release continues in the background. `error_type` is that of
+        After a cancellation or a timeout, the releases continue in the background. `error_type` is that of
         the exception which has ended the lock's block.
         """
-        was_lost = lease.is_lost  # This is read first, because a released lease always counts as lost.
-        reply = self.release_in_background(lease)
-        if reply is not None:
-            await asyncio.wait([reply], timeout=clean_up_timeout(lease.request.timeout, error_type))
-            if _has_result(reply) and boot_time() < lease.valid_until:
+        # This is read first, because a released lease always counts as lost.
+        was_lost = any(lease.is_lost for lease in leases)
+        replies = {reply: lease for lease in leases if (reply := self.release_in_background(lease))}
+        if replies:
+            await asyncio.wait(replies, timeout=clean_up_timeout(leases[0].request.timeout, error_type))
+        for reply, lease in replies.items():
+            if _has_result(reply) and boot_time() < lease.valid_until and not lease.is_registration:
                 status, _ = reply.result()
                 # The lease has not expired, so a failure means that another client broke the lock.
                 if status != Status.OK:
                     was_lost = True
-        return was_lost and not lease.is_registration
+        return was_lost
 
     def release_in_background(self, lease: Lease) -> ReplyFuture | None:
         """Start to release the key. Return the future of the reply, or None if the key is no longer owned."""
@@ -551,14 +583,13 @@ class LeaseKeepAlive:
         if self._releases:
             await asyncio.wait(self._releases, timeout=timeout)
 
-    def call_sites(self) -> list[CallSite]:
-        """Return where the program has requested the leases that it holds."""
-        return [lease.caller for lease in self._leases]
+    async def release_at_exit(self, timeout: float) -> None:
+        """Release the registrations, and wait for the replies.
 
-    async def release_at_exit(self, keeps_locks: bool, timeout: float) -> None:
-        """Release the registrations, and the locks unless `keeps_locks`. Wait for the replies."""
+        A lock is left to expire, because it may still protect an unflushed file or the work of a subprocess.
+        """
         for lease in list(self._leases):
-            if lease.is_registration or not keeps_locks:
+            if lease.is_registration:
                 self.release_in_background(lease)
         if self._releases:
             await asyncio.wait(self._releases, timeout=timeout)
@@ -729,7 +760,7 @@ class LeaseKeepAlive:
         return reply
 
 
-def reentry_error(request: LockRequest, caller: CallSite) -> Exception:
+def reentry_error(request: LockRequest, caller: Caller) -> Exception:
     """Return the error for a caller that would wait for a lock that it holds itself."""
     kind = "task" if isinstance(caller.runner, asyncio.Task) else "thread"
     text = f"{request.name}: this {kind} already holds the lock, and locks are not reentrant: release it first"

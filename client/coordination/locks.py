@@ -5,6 +5,7 @@
 
 The clerk's `LeaseKeepAlive` (`coordination/leases.py`) does the work on the core's event loop. Callers that
 share an object wait in the servers' queue like any others, and each gets an `Acquisition` of its own.
+`coordination/holders.py` has the rules that decide which of these a caller releases.
 
 A process cannot detect in time that it was paused. So a resource that a lock protects should check the fencing
 token (see `tx.require`).
@@ -16,80 +17,30 @@ import asyncio
 import threading
 import warnings
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from inspect import currentframe
 from math import inf
 from sys import is_finalizing
-from types import FrameType
 from typing import Any, Self
-from weakref import ref
 
+from shardkv.client.coordination.holders import Acquisition, Holders, Release, newest_of
 from shardkv.client.coordination.leases import DEFAULT_TTL as DEFAULT_TTL
 from shardkv.client.coordination.leases import (
     OPTIONS,
+    Caller,
     Lease,
     LeaseKeepAlive,
     LockRequest,
-    OnLost,
     reentry_error,
 )
 from shardkv.client.coordination.leases import Holder as Holder
 from shardkv.client.coordination.leases import make_lock_request as make_lock_request
-from shardkv.client.coordination.reentry import CallSite, calling_exit_stack
 from shardkv.client.errors import ClerkClosed, ForkedClerk, LockLost, LockTimeout
 from shardkv.client.requests import check_seconds, check_value, quoted
 from shardkv.client.runtime.waiting import Event, LoopCall
-from shardkv.wire.util.tasks import running_loop
-
-
-class BlockId:
-    """Identifies the code that acts for a `with` block, and may acquire the lock again in its name."""
-
-
-# A task or `asyncio.to_thread` inherits these from the block that starts it, but another caller does not.
-_block_ids = ContextVar[tuple[ref[BlockId], ...]]("shardkv_block_ids", default=())
-
-
-@dataclass(eq=False)
-class Acquisition:
-    """One caller's use of a lock object."""
-
-    caller: CallSite
-    keep_alive: LeaseKeepAlive
-    lost: Any  # An event of `threading` or of `asyncio`.
-    is_block: bool  # Whether `__enter__` or `__aenter__` has made it.
-    lease: Lease | None = None  # It is set from the end of `acquire` until the release.
-    task: asyncio.Task[object] | None = None  # The task that is inside the `async with` block.
-    cancelling: int = 0  # That task's pending cancellations at the start of the block.
-    has_cancelled: bool = False
-    exit_stack: int | None = None  # The `ExitStack` that has entered the block.
-    block_id: BlockId | None = None  # Only an open block has one.
-    made_for: tuple[Acquisition, ...] = ()  # The blocks on whose behalf `acquire` was called.
-
-    def issue_id(self) -> None:
-        """Let the current context, and those that are copied from it from now on, act for this block."""
-        self.block_id = BlockId()
-        valid = [each for each in _block_ids.get() if each() is not None]
-        _block_ids.set((*valid, ref(self.block_id)))
-
-    def is_resumed_by(self, caller: CallSite) -> bool:
-        """Return whether an `acquire` that `caller` begins now is made on behalf of this block."""
-        if caller.is_inside(self.caller):  # Each step of a generator may run in another context.
-            return True
-        block_id = self.block_id
-        if block_id is None or ref(block_id) not in _block_ids.get():
-            return False
-        return self.lease is None or caller.runner is self.caller.runner
-
-    def belongs_to(self, block: Acquisition) -> bool:
-        """Return whether the end of `block` must release this. Code that may still run keeps its lock."""
-        runner = self.caller.runner
-        # Nothing shows when a function ends in another thread, unless that function was `acquire` itself.
-        may_still_run = not runner.done() if isinstance(runner, asyncio.Task) else self.caller.has_acquirer
-        return block in self.made_for and (runner is block.caller.runner or not may_still_run)
+from shardkv.client.txn.blocks import current_owner, ends_block
 
 
 class LockBase:
@@ -104,17 +55,15 @@ class LockBase:
         acquisition, because it belongs to one process and one event loop.
         """
         self._find_keep_alive, self._check, self._request = find_keep_alive, check, request
-        # The callers that hold the lock, the oldest first. Only a semaphore has more than one.
-        self._holders: list[Acquisition] = []
+        self._holders = Holders(request.slots, has_threads=isinstance(self, Lock))
         self._waiters: list[Acquisition] = []  # The callers that are still acquiring it, the oldest first.
-        self._blocks: list[Acquisition] = []  # The open `with` blocks, even if they have released the lock.
         # Only a view has these two: the acquisition of its block, and the semaphore, which it keeps alive.
-        self._slot: Acquisition | None = None
+        self._viewed: Acquisition | None = None
         self._origin: LockBase | None = None
         self._was_used = False
 
     def _runner(self) -> object:
-        """Return the caller's thread or task."""
+        """Return the thread or task that a wait would suspend."""
         return threading.current_thread()
 
     def _warn_if_unused(self) -> None:
@@ -138,113 +87,138 @@ class LockBase:
             )
         return replace(self._request, wait=timeout)
 
-    def _begin(self, request: LockRequest, frame: FrameType | None, lost: Any, is_block: bool) -> Acquisition:
-        """Return a new acquisition. Raises an error if the caller would wait for itself."""
+    def _begin(self, request: LockRequest, lost: Any, is_block: bool) -> Acquisition:
+        """Return a new acquisition. Raises ForkedClerk if the caller has inherited one."""
         self._was_used = True
         self._check()
-        caller = CallSite(frame, self._runner())
-        for holder in self._holders[:]:
-            is_inherited = holder.keep_alive.is_forked
-            if is_inherited and caller.affinity(holder.caller):
+        caller = Caller(self._runner(), is_block)
+        for holder in self._holders.granted():
+            # The main thread of a child is the one that has forked. A block that it has inherited may still
+            # end, and would then release what the child has acquired.
+            may_end = holder.caller.is_block and holder.caller.runner is threading.main_thread()
+            if (may_end or holder.caller.runner is caller.runner) and holder.keep_alive.is_forked:
                 raise self._forked_error()
-            if is_inherited or holder.keep_alive.loop.is_closed():  # Its caller no longer exists here.
-                _try_remove(self._holders, holder)
-        waits_for = caller.is_inside if request.slots else caller.repeats
-        if sum(waits_for(holder.caller) for holder in self._holders[:] if holder.lease) >= request.capacity:
-            raise reentry_error(request, caller)
-        self._slot = None  # A view that is acquired again works like its semaphore from then on.
-        made_for = () if is_block else tuple(block for block in self._blocks[:] if block.is_resumed_by(caller))
-        exit_stack = calling_exit_stack(frame)
-        return Acquisition(
-            caller, self._find_keep_alive(), lost, is_block, exit_stack=exit_stack, made_for=made_for
-        )
+        self._viewed = None  # A view that is acquired again works like its semaphore from then on.
+        return Acquisition(caller, current_owner(), self._find_keep_alive(), lost, self)
 
-    async def _acquire_lease(self, acquisition: Acquisition, request: LockRequest, on_lost: OnLost) -> Lease:
+    async def _acquire_lease(self, acquisition: Acquisition, request: LockRequest) -> None:
         """Acquire a lease, and join the holders. This runs on the core's event loop.
 
         The servers make callers wait, except for a registration, and for a holder that has lost its lock but
         not yet released it. If the next caller overtook that holder, both would see the new fencing token.
         """
-        keep_alive = acquisition.keep_alive
+        keep_alive, holders = acquisition.keep_alive, self._holders
         deadline = keep_alive.loop.time() + (inf if request.wait is None else request.wait)
+        on_lost = partial(holders.on_lost, acquisition)
+        holders.forget_stale()
+        if holders.is_filled_by(acquisition.caller):
+            raise reentry_error(request, acquisition.caller)
         if request.is_registration:
-            await self._wait_for_room(keep_alive, deadline)
-            self._holders.append(acquisition)
-            return await keep_alive.acquire(request, on_lost, acquisition.caller)
+            await self._wait_for_room(acquisition, deadline)
+            holders.add(acquisition)
+            try:
+                acquisition.lease = await keep_alive.acquire(request, on_lost, acquisition.caller)
+            except BaseException:
+                holders.remove(acquisition)
+                raise
+            return
         while True:
             lease = await keep_alive.acquire(request, on_lost, acquisition.caller)
-            if len(self._holders) < request.capacity:
-                self._holders.append(acquisition)
-                return lease
+            if holders.has_room_for(acquisition):
+                acquisition.lease = lease
+                holders.add(acquisition)
+                return
             keep_alive.release_in_background(lease)  # Other processes may have the lock meanwhile.
-            await self._wait_for_room(keep_alive, deadline)
+            await self._wait_for_room(acquisition, deadline)
             if request.wait is not None:
                 request = replace(request, wait=max(0, deadline - keep_alive.loop.time()))
 
-    async def _wait_for_room(self, keep_alive: LeaseKeepAlive, deadline: float) -> None:
-        """Wait until this object can have another holder, or the clerk is closed. Raises LockTimeout."""
-        while len(self._holders) >= self._request.capacity and not keep_alive.is_closed:
+    async def _wait_for_room(self, acquisition: Acquisition, deadline: float) -> None:
+        """Wait until this object can have another holder, or the clerk is closed.
+
+        Raises LockTimeout, or LockLost inside a block that has lost its slot.
+        """
+        keep_alive = acquisition.keep_alive
+        while not self._holders.has_room_for(acquisition) and not keep_alive.is_closed:
+            if self._holders.waits_for_own_block(acquisition):
+                raise self._lost_error()
             remaining = deadline - keep_alive.loop.time()
             if remaining <= 0:
                 raise LockTimeout(f"{self._request.name}: another caller of this object has not released it")
             await asyncio.sleep(min(remaining, OPTIONS.free_slot_seconds))
 
     def _callers_own(self, acquisitions: list[Acquisition]) -> Acquisition | None:
-        """Return the caller's newest acquisition, or else the oldest of those that may have been passed on."""
-        if len(acquisitions) < 2:
-            return next(iter(acquisitions), None)
-        caller = CallSite(currentframe(), self._runner())
-        newest = max(reversed(acquisitions), key=lambda each: caller.affinity(each.caller))
-        if caller.affinity(newest.caller):
-            return newest
-        return min(acquisitions, key=lambda each: (each.is_block, each.caller.is_with_statement))
+        """Return the newest acquisition of the caller's task or thread, or else the oldest one."""
+        return newest_of(current_owner(), acquisitions) or next(iter(acquisitions), None)
 
-    def _holder(self, block: Acquisition | None) -> Acquisition | None:
-        """Return the acquisition that `block` has now. Without a block, return that of the caller."""
-        holders = [holder for holder in self._holders[:] if holder.lease]
-        if block in holders:
-            return block
-        if block is not None:  # It has released the lock, but may have called `acquire` since.
-            holders = [each for each in holders if each.belongs_to(block)]
-        return self._callers_own(holders)
+    def _holder(self) -> Acquisition | None:
+        """Return the acquisition that the attributes refer to."""
+        if self._viewed is not None:
+            return self._viewed if self._viewed.lease else None
+        return self._callers_own(self._holders.granted())
 
     def _current(self) -> tuple[Acquisition, Lease]:
         """Return the current acquisition and its lease. Raises ForkedClerk or RuntimeError."""
-        while (holder := self._holder(self._slot)) is not None:
+        while (holder := self._holder()) is not None:
             if holder.keep_alive.is_forked:
                 raise self._forked_error()
             if lease := holder.lease:  # Otherwise another thread has just released it.
                 return holder, lease
-        raise RuntimeError(f"{self._request.name} is not held: use `with` or `acquire()`")
+        if self._viewed is not None:
+            raise RuntimeError(
+                f"{self._request.name} is not held: the end of a block has released this slot. If blocks move"
+                " between threads or tasks, call `clerk.semaphore` for each use"
+            )
+        raise self._not_held_error()
 
-    def _begin_block(self, block: Acquisition) -> Self:
+    def _target_of(self, block: Acquisition) -> Self:
         """Return the target of `with … as`. For a semaphore, that is a view of the block's own slot."""
-        block.issue_id()
-        self._blocks.append(block)
         if self._request.capacity == 1:
             return self
-        view = copy(self)  # It shares the lists of holders, waiters and blocks.
-        view._slot, view._origin = block, self._origin or self
+        view = copy(self)  # It shares the holders and the waiters.
+        view._viewed, view._origin = block, self._origin or self
         view._last_lost = block.lost
         return view
 
-    def _pause_block(self, holder: Acquisition) -> None:
-        """If a block releases its lock itself, the tasks that it has started so far become other callers."""
-        if holder.block_id is not None and holder.caller.runner is self._runner():
-            holder.issue_id()
+    def _keep_alive_for_release(self) -> LeaseKeepAlive:
+        """Return the keep-alive on whose loop `release` goes on. Raises ForkedClerk or RuntimeError."""
+        holder, _ = self._current()
+        owner, acquired = current_owner(), self._holders.granted(is_block=False)
+        # Inside a block of a semaphore, `release` would otherwise take the slot of another caller.
+        means_block = self._viewed is not None or (holder.owner is owner and not newest_of(owner, acquired))
+        if holder.caller.is_block and (means_block or not acquired):
+            raise RuntimeError(
+                f"{self._request.name} is held by a `with` block, and only the end of that block releases it:"
+                " to release it earlier, use `acquire()` instead, or write two blocks"
+            )
+        return (self._callers_own(acquired) or holder).keep_alive
 
-    def _end_block(self, exit_stack: int | None) -> Acquisition | None:
-        """End the caller's block, and return the acquisition to release, if there is one."""
-        on_stack = [each for each in self._blocks[:] if exit_stack and each.exit_stack == exit_stack]
-        block = on_stack[-1] if on_stack else self._callers_own(self._blocks[:])
-        while block is not None and not _try_remove(self._blocks, block):
-            block = self._callers_own(self._blocks[:])
-        holder = self._holder(block)
-        if block is not None:
-            block.block_id = None
-            block.caller.forget_frames()
-        is_inherited = any(each.keep_alive.is_forked for each in (block, holder) if each is not None)
-        return None if is_inherited else holder
+    def _end_acquire(self, owner: object) -> Release:
+        """Give up what `release` refers to. This runs on the core's event loop."""
+        acquired = self._holders.granted(is_block=False)
+        if not acquired:  # Another thread was faster.
+            raise self._not_held_error()
+        return Release(self._holders.remove(newest_of(owner, acquired) or acquired[0]))
+
+    def _keep_alive_for_exit(self) -> LeaseKeepAlive | None:
+        """Return the keep-alive on whose loop a block ends, or None if this process has nothing to release."""
+        block = self._callers_own(self._holders.granted(is_block=True))
+        if block is None and self._holders.granted():
+            raise RuntimeError(f"{self._request.name} was taken with `acquire()`, so call `release()`")
+        return None if block is None or block.keep_alive.is_forked else block.keep_alive
+
+    async def _release_leases(
+        self, keep_alive: LeaseKeepAlive, end: Callable[[], Release], kind: type[BaseException] | None
+    ) -> bool:
+        """Release what `end` gives up, and return whether the caller had lost its lock.
+
+        `kind` is the exception that has ended the block. This runs on the core's event loop.
+        """
+        leases, is_lost, cohort = end()
+        was_broken = await keep_alive.release(leases, kind)
+        if was_broken and cohort is not None:
+            cohort.on_lost()
+        return is_lost or was_broken
 
     def _prepare_update(self, text: str | bytes) -> tuple[LeaseKeepAlive, Lease]:
         """Validate an update, make it part of this object's request, and return the lease to update."""
@@ -259,9 +233,9 @@ class LockBase:
         """Return the acquisition that `lost` refers to. A watcher may begin before the lock is granted."""
         # The waiters are read first, because another thread may turn one into a holder meanwhile.
         waiters = [each for each in self._waiters[:] if not each.keep_alive.is_forked]
-        if holder := self._holder(self._slot):
+        if holder := self._holder():
             return holder
-        return waiters[-1] if waiters and self._slot is None else None
+        return waiters[-1] if waiters and self._viewed is None else None
 
     @property
     def lost(self) -> Any:
@@ -279,17 +253,23 @@ class LockBase:
         """The fencing token: a number that is higher for each later holder.
 
         Pass it to the resource that the lock protects, so that the resource can reject an earlier holder.
-        If a semaphore's slots lie in several groups, its tokens rise only for each slot.
+        Each slot of a semaphore is a lock of its own, so pass `slot` too, and compare the tokens of one slot.
         """
         _, lease = self._current()
         return lease.fence
+
+    @property
+    def slot(self) -> int:
+        """The number of the semaphore's slot that is held, counted from 0. For a lock, it is 0."""
+        _, lease = self._current()
+        return self._request.keys.index(lease.key)
 
     @property
     def held(self) -> bool:
         """Whether the lock is acquired and its lease is still valid, as far as this process can determine. The
         lease may end at any moment.
         """
-        holder = self._holder(self._slot)
+        holder = self._holder()
         if holder is not None and holder.keep_alive.is_forked:
             raise self._forked_error()
         lease = None if holder is None else holder.lease
@@ -308,17 +288,11 @@ class LockBase:
     def _lost_error(self) -> LockLost:
         return LockLost(f"{self._request.name}: the lock was lost before the end of its block")
 
+    def _not_held_error(self) -> RuntimeError:
+        return RuntimeError(f"{self._request.name} is not held: use `with` or `acquire()`")
+
     def _forked_error(self) -> ForkedClerk:
         return ForkedClerk(f"{self._request.name} is held by the parent process")
-
-
-def _try_remove(acquisitions: list[Acquisition], acquisition: Acquisition) -> bool:
-    """Remove an acquisition in one atomic step. Return False if another thread was faster."""
-    try:
-        acquisitions.remove(acquisition)
-    except ValueError:
-        return False
-    return True
 
 
 def lease_end(lock: LockBase) -> float:
@@ -357,7 +331,7 @@ class AsyncLock(LockBase):
         self._warn_if_unused()
 
     def _runner(self) -> object:
-        return running_loop() and asyncio.current_task()
+        return current_owner()
 
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Wait for the lock, and hold it until `release` is called or the clerk is closed.
@@ -366,33 +340,33 @@ class AsyncLock(LockBase):
         once, and returns False if the lock is taken. Unlike `async with`, this cancels no task if the lock is
         lost.
         """
-        try:
-            await self._acquire(self._request_for(blocking, timeout), currentframe(), is_block=False)
-        except LockTimeout:
-            if blocking:
-                raise
-            return False
-        return True
+        return await self._acquire(self._request_for(blocking, timeout), is_try=not blocking) is not None
 
-    async def _acquire(self, request: LockRequest, frame: FrameType | None, is_block: bool) -> Acquisition:
-        acquisition = self._begin(request, frame, asyncio.Event(), is_block)
-        on_lost = partial(self._on_lost, acquisition)
+    async def _acquire(
+        self, request: LockRequest, *, is_block: bool = False, is_try: bool = False
+    ) -> Acquisition | None:
+        """Return the new acquisition. With `is_try`, return None instead of raising LockTimeout."""
         try:
+            acquisition = self._begin(request, asyncio.Event(), is_block)
             self._waiters.append(acquisition)
-            acquisition.lease = await self._acquire_lease(acquisition, request, on_lost)
-        except BaseException:
-            _try_remove(self._holders, acquisition)
+            try:
+                await self._acquire_lease(acquisition, request)
+            finally:
+                self._waiters.remove(acquisition)
+        except LockTimeout:
+            if is_try:
+                return None
             raise
-        finally:
-            _try_remove(self._waiters, acquisition)
         self._last_lost = acquisition.lost
         return acquisition
 
     async def release(self) -> None:
-        """Release the lock. Raises LockLost if it was lost, or RuntimeError if it is not held."""
-        holder, lease = self._current()
-        self._pause_block(holder)
-        if await self._release(holder, lease, None):
+        """Release what `acquire` has taken, from any task.
+
+        Raises LockLost if the lock was lost, or RuntimeError if it is not held, or is held by a block.
+        """
+        keep_alive = self._keep_alive_for_release()
+        if await self._release(keep_alive, partial(self._end_acquire, current_owner()), None):
             raise self._lost_error()
 
     async def update(self, text: str | bytes) -> None:
@@ -405,35 +379,30 @@ class AsyncLock(LockBase):
         if asyncio.get_running_loop() is not keep_alive.loop:
             raise RuntimeError(f"{self._request.name} was acquired on another event loop: use it there")
 
-    async def _release(self, holder: Acquisition, lease: Lease, kind: type[BaseException] | None) -> bool:
-        """Return whether the lock had been lost. `kind` is the exception that has ended its block."""
-        self._check_loop(holder.keep_alive)
-        _try_remove(self._holders, holder)
-        holder.lease, holder.task = None, None
-        if holder not in self._blocks:
-            holder.caller.forget_frames()
-        return await holder.keep_alive.release(lease, kind)
+    async def _release(
+        self, keep_alive: LeaseKeepAlive, end: Callable[[], Release], kind: type[BaseException] | None
+    ) -> bool:
+        """See `_release_leases`."""
+        self._check_loop(keep_alive)
+        return await self._release_leases(keep_alive, end, kind)
 
     async def __aenter__(self) -> Self:
-        block = await self._acquire(self._request, currentframe(), is_block=True)
-        block.task = asyncio.current_task()
-        block.cancelling = block.task.cancelling() if block.task is not None else 0
-        return self._begin_block(block)
-
-    def _on_lost(self, holder: Acquisition, is_closing: bool) -> None:
-        holder.lost.set()
-        if holder.task is not None and not is_closing and not self._request.is_registration:
-            holder.has_cancelled = True
-            holder.task.cancel()
+        block = await self._acquire(self._request, is_block=True)
+        assert block is not None
+        if not self._request.is_registration:
+            block.task = asyncio.current_task()
+            block.cancelling = block.task.cancelling() if block.task is not None else 0
+        return self._target_of(block)
 
     async def __aexit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        holder = self._end_block(calling_exit_stack(currentframe()))
-        if holder is None or holder.lease is None:
+        keep_alive, owner = self._keep_alive_for_exit(), current_owner()
+        if keep_alive is None:
             return
-        if holder.task is not None and holder.has_cancelled:
-            if holder.task.uncancel() <= holder.cancelling and kind is asyncio.CancelledError:
+        block = self._holders.ending_block(owner)
+        if block is not None and block.task is not None and block.has_cancelled:
+            if block.task.uncancel() <= block.cancelling and kind is asyncio.CancelledError:
                 kind = None  # Swallow the cancellation that this lock caused, as `asyncio.timeout` does.
-        if await self._release(holder, holder.lease, kind) and kind is None:
+        if await self._release(keep_alive, partial(self._holders.end_block, owner), kind) and kind is None:
             raise self._lost_error()
 
 
@@ -444,6 +413,8 @@ class Lock(LockBase):
 
     lost: threading.Event
     """The event that is set if the lock is lost before it is released. Each acquisition has a new one."""
+
+    _bound_exit: object = None  # `ends_block` sets this when a `with` statement begins.
 
     def __init__(
         self, find_keep_alive: Callable[[], LeaseKeepAlive], check: Callable[[], None], request: LockRequest
@@ -457,21 +428,15 @@ class Lock(LockBase):
         Raises LockTimeout after `timeout`, which defaults to the lock's `wait`. With `blocking=False`, it tries
         once, and returns False if the lock is taken.
         """
-        try:
-            self._acquire(self._request_for(blocking, timeout), currentframe(), is_block=False)
-        except LockTimeout:
-            if blocking:
-                raise
-            return False
-        return True
+        return self._acquire(self._request_for(blocking, timeout), is_try=not blocking) is not None
 
     def release(self) -> None:
-        """Release the lock. Raises LockLost if it was lost, or RuntimeError if it is not held."""
-        holder, lease = self._current()
-        while not _try_remove(self._holders, holder):  # Another thread has released that slot.
-            holder, lease = self._current()
-        self._pause_block(holder)
-        if self._release(holder, lease, None):
+        """Release what `acquire` has taken, from any thread.
+
+        Raises LockLost if the lock was lost, or RuntimeError if it is not held, or is held by a block.
+        """
+        keep_alive = self._keep_alive_for_release()
+        if self._release(keep_alive, partial(self._end_acquire, current_owner()), None):
             raise self._lost_error()
 
     def update(self, text: str | bytes) -> None:
@@ -479,53 +444,66 @@ class Lock(LockBase):
         keep_alive, lease = self._prepare_update(text)
         LoopCall(keep_alive.loop, partial(keep_alive.update, lease, self._request)).start().result()
 
-    def _acquire(self, request: LockRequest, frame: FrameType | None, is_block: bool) -> Self:
-        lost = Event()
-        acquisition = self._begin(request, frame, lost, is_block)
-        keep_alive = acquisition.keep_alive
-        work = partial(self._acquire_lease, acquisition, request, lambda _: lost.set())
-        attempt = LoopCall(keep_alive.loop, work)
+    def _acquire(
+        self, request: LockRequest, *, is_block: bool = False, is_try: bool = False
+    ) -> Acquisition | None:
+        """Return the new acquisition. With `is_try`, return None instead of raising LockTimeout."""
+        try:
+            acquisition = self._begin(request, Event(), is_block)
+            if is_block and self._bound_exit is not None:
+                acquisition.lock = None  # A `with` statement keeps the object alive. See `__del__`.
+            return self._wait_for_lease(acquisition, request)
+        except LockTimeout:
+            if is_try:
+                return None
+            raise
+
+    def _wait_for_lease(self, acquisition: Acquisition, request: LockRequest) -> Acquisition:
+        attempt = LoopCall(acquisition.keep_alive.loop, partial(self._acquire_lease, acquisition, request))
         try:
             self._waiters.append(acquisition)
-            acquisition.lease = attempt.start().result()
-            self._last_lost = lost
-            _try_remove(self._waiters, acquisition)
-            return self._begin_block(acquisition) if is_block else self
+            attempt.start().result()
+            self._last_lost = acquisition.lost
+            self._waiters.remove(acquisition)
+            return acquisition
         except BaseException:
-            acquisition.lease = None
-            _try_remove(self._waiters, acquisition)
-            attempt.cancel(undo=keep_alive.release_in_background)
-            # Only the loop can tell that the attempt will not join the holders any more.
-            keep_alive.loop.call_soon_threadsafe(_try_remove, self._holders, acquisition)
+            attempt.cancel(undo=lambda _: self._abandon(acquisition))
+            with suppress(ValueError):
+                self._waiters.remove(acquisition)
             raise
 
-    def _release(self, holder: Acquisition, lease: Lease, kind: type[BaseException] | None) -> bool:
-        """Return whether the lock had been lost. `kind` is the exception that has ended its block."""
-        keep_alive, was_lost = holder.keep_alive, lease.is_lost
+    def _abandon(self, acquisition: Acquisition) -> None:
+        """Release an acquisition that its caller will never learn of. Any thread may call this."""
+        keep_alive, holders = acquisition.keep_alive, self._holders
+
+        def release() -> None:
+            for lease in holders.remove(acquisition):
+                keep_alive.release_in_background(lease)
+
+        keep_alive.loop.call_soon_threadsafe(release)
+
+    def _release(
+        self, keep_alive: LeaseKeepAlive, end: Callable[[], Release], kind: type[BaseException] | None
+    ) -> bool:
+        """See `_release_leases`. The release goes on if a signal interrupts the wait."""
+        call = LoopCall(keep_alive.loop, partial(self._release_leases, keep_alive, end, kind)).start()
         try:
-            _try_remove(self._holders, holder)
             self._check()
-            was_lost = LoopCall(keep_alive.loop, partial(keep_alive.release, lease, kind)).start().result()
-        except ClerkClosed:
-            pass  # Closing the clerk has released the lock.
-        except BaseException:  # A signal has interrupted the wait.
-            _try_remove(self._holders, holder)
-            keep_alive.loop.call_soon_threadsafe(keep_alive.release_in_background, lease)
-            raise
-        finally:
-            holder.lease = None
-            if holder not in self._blocks:
-                holder.caller.forget_frames()
-        return was_lost
+        except ClerkClosed:  # The loop may have stopped, because the program is exiting.
+            return keep_alive.is_closed and not self._request.is_registration
+        return call.result()
 
     def __enter__(self) -> Self:
-        return self._acquire(self._request, currentframe(), is_block=True)
+        block = self._acquire(self._request, is_block=True)
+        assert block is not None
+        return self._target_of(block)
 
+    @ends_block
     def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        holder = self._end_block(calling_exit_stack(currentframe()))
-        if holder is None or (lease := holder.lease) is None:
+        keep_alive = self._keep_alive_for_exit()
+        if keep_alive is None:
             return
-        if self._release(holder, lease, kind) and kind is None:
+        if self._release(keep_alive, partial(self._holders.end_block, current_owner()), kind) and kind is None:
             raise self._lost_error()
 
     def __del__(self) -> None:
@@ -533,7 +511,6 @@ class Lock(LockBase):
         self._warn_if_unused()
         # The attribute is missing if the constructor has failed, and a view does not own the blocks.
         if getattr(self, "_origin", True) is None and not is_finalizing():
-            for holder in self._holders:
-                keep_alive = holder.keep_alive
-                if holder.is_block and holder.lease and not (keep_alive.is_forked or keep_alive.is_exiting):
-                    keep_alive.loop.call_soon_threadsafe(keep_alive.release_in_background, holder.lease)
+            for block in self._holders.granted(is_block=True):
+                if not block.keep_alive.is_forked:
+                    self._abandon(block)

@@ -1,23 +1,13 @@
-"""Deadlock detection for a caller that requests a lock which it already holds.
+"""Reads from the call stack whether a thread is still inside a transaction's block (`txn/blocks.py`).
 
-A thread or task does not own a lock: a pool's thread serves one request after another, and any thread may
-release. So the test uses the call stack, and reports only two cases:
-
-- The request comes from inside the `with` block that holds the lock. That block cannot end meanwhile.
-- The request comes from the very function call that has acquired the lock with `acquire()`.
-
-Both see through `contextlib` and other context managers that wrap a lock. In any other case, the caller waits.
-Two requests through one lock object are compared more strictly (`repeats`). The stack also tells apart the
-holders of a shared semaphore (`affinity` and `calling_exit_stack`).
-
-This inference is frozen. It guesses who holds a shared lock object, which no rule can decide in all cases, and
-each change to it has broken another correct program. A program with an object for each use needs no guess.
+A pool's thread serves one request after another, so a block that it has opened may belong to an earlier one.
+The answer decides only whether a nested transaction is rejected. It sees through `contextlib` and other
+context managers that wrap a transaction.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from opcode import opname
@@ -28,89 +18,47 @@ ACQUIRE_METHODS = ("acquire", "enter_context", "enter_async_context")
 
 
 class CallSite:
-    """Where a program has requested a lock."""
+    """Where a program has opened a block."""
 
     def __init__(self, frame: FrameType | None, runner: object) -> None:
-        """`frame` is that of the lock's method which the program has called. `runner` is its thread or task."""
+        """`frame` is that of the method which the program has called. `runner` is its thread or task."""
         self.runner = runner
-        self._blocks: set[int] = set()  # The ids of the frames whose `with` statements hold the lock.
-        self._acquirers: set[int] = set()  # The ids of the frames that have called `acquire`.
-        # A frame may end before the lock is released, and only a reference keeps its id unique. A block on the
-        # lock itself needs none, because its end releases the lock.
+        # The ids of the frames that have opened the block, by a `with` statement or through an `ExitStack`.
+        self._openers: set[int] = set()
+        # A frame may end before the block does, and only a reference keeps its id unique. A `with` statement
+        # on the transaction itself needs none, because its end closes the block.
         self._frames: list[FrameType] = []
-        self._requesters: set[int] = set()
+        self._stack: set[int] = set()
         while frame is not None and _acts_for_caller(frame) and (caller := frame.f_back) is not None:
             method = frame.f_code.co_name
             if _is_entering_block(caller):
-                self._blocks.add(id(caller))
-                if self._requesters:
+                self._openers.add(id(caller))
+                if self._stack:
                     self._frames.append(caller)
             # A pool's loop calls whatever it was given, without naming the method.
             elif method in ACQUIRE_METHODS and method in caller.f_code.co_names:
                 if not _acts_for_caller(caller) or caller.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR):
-                    self._acquirers.add(id(caller))
+                    self._openers.add(id(caller))
                     self._frames.append(caller)
-            self._requesters.add(id(caller))
+            self._stack.add(id(caller))
             frame = caller
-        self._stack = set(self._requesters)
         while frame is not None:
             self._stack.add(id(frame))
             frame = frame.f_back
 
-    @property
-    def is_with_statement(self) -> bool:
-        """Whether a `with` statement has made the request. Its frame is then on the stack of the release."""
-        return bool(self._blocks)
-
-    @property
-    def has_acquirer(self) -> bool:
-        """Whether a function of the program has called `acquire`, instead of passing that method to a pool."""
-        return bool(self._acquirers)
-
-    def would_deadlock(self, holder: CallSite) -> bool:
-        """Return whether the lock that `holder` has acquired cannot be released while this request waits."""
-        if self.runner is not holder.runner:  # A task that starts eagerly has its creator's frames below it.
-            return False
-        return bool(holder._blocks & self._stack or holder._acquirers & self._requesters)
-
-    def is_inside(self, holder: CallSite) -> bool:
-        """Return whether this call comes from inside the `with` block of `holder`."""
-        return self.runner is holder.runner and bool(holder._blocks & self._stack)
-
-    def repeats(self, holder: CallSite) -> bool:
-        """Return whether this request has the same caller as `holder`, who has used the same lock object."""
-        return self.runner is holder.runner and self.continues(holder)
-
-    def continues(self, holder: CallSite) -> bool:
-        """Return whether the thread or task of `holder`, which makes this call, serves the same request."""
+    def continues(self, opener: CallSite) -> bool:
+        """Return whether the thread or task of `opener`, which makes this call, serves the same request."""
         if isinstance(self.runner, asyncio.Task) or self.runner is threading.main_thread():
             return True
-        return bool((holder._blocks | holder._acquirers) & self._stack)
-
-    def affinity(self, holder: CallSite) -> int:
-        """Rank how clearly this call belongs to `holder`. It is 0 if nothing connects them."""
-        is_same_runner = self.runner is holder.runner
-        if (holder._blocks | holder._acquirers) & self._stack:  # A generator may move from thread to thread.
-            return 2 + is_same_runner
-        return int(is_same_runner and not holder.is_with_statement)
+        return bool(opener._openers & self._stack)
 
     def forget_frames(self) -> None:
-        """Free the local variables of the frames, once the lock is released."""
-        self._blocks, self._acquirers, self._frames = set(), set(), []
-
-
-def calling_exit_stack(frame: FrameType | None) -> int | None:
-    """Identify the `ExitStack` or `AsyncExitStack` that has called the method of `frame`, if one has."""
-    caller = frame.f_back if frame is not None else None
-    if caller is None or caller.f_globals is not vars(contextlib):
-        return None
-    # The queue of callbacks stands for the stack, because `pop_all` passes it on to a new one.
-    callbacks = getattr(caller.f_locals.get("self"), "_exit_callbacks", None)
-    return None if callbacks is None else id(callbacks)
+        """Free the local variables of the frames, once the block has ended."""
+        self._openers, self._frames = set(), []
 
 
 def _acts_for_caller(frame: FrameType) -> bool:
-    """Return whether the frame acquires the lock on behalf of the one that has called it."""
+    """Return whether the frame opens the block on behalf of the one that has called it."""
     if frame.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR):
         return frame.f_back is not None and frame.f_back.f_code.co_name in ENTER_METHODS
     return frame.f_code.co_name in ENTER_METHODS + ACQUIRE_METHODS

@@ -8,7 +8,7 @@ A `with` statement looks up `__exit__` before it calls `__enter__`, and drops th
 way. So each lookup returns a new object, and a block counts as open only while that object exists.
 
 A pool's thread may open a block for one request, and then serve another. So the call stack decides whether such
-a thread is still inside the block, as it does for locks (`client/coordination/reentry.py`).
+a thread is still inside the block (`client/coordination/reentry.py`).
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -26,7 +27,7 @@ from types import FrameType
 from typing import NamedTuple, NoReturn
 
 from shardkv.cli.output import print_line
-from shardkv.wire.util.platform import adopt_orphans, boot_time, is_detached, process_table
+from shardkv.wire.util.platform import adopt_orphans, boot_time, die_with_parent, is_detached, process_table
 
 # These signals are forwarded to the command and its descendants. Windows lacks some of them.
 FORWARDED_SIGNALS = [each for each in signal.Signals if each.name in ("SIGTERM", "SIGHUP")]
@@ -246,8 +247,10 @@ class Supervision:
         wakeup.setblocking(False)
         signal.set_wakeup_fd(wakeup.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
+        # If the holder and the supervisor are killed together, only the kernel is left to end the command.
+        tie = die_with_parent() if sys.platform == "linux" else None
         try:
-            child = subprocess.Popen(command, env=os.environ | self._start.variables)
+            child = subprocess.Popen(command, env=os.environ | self._start.variables, preexec_fn=tie)
         except OSError as error:
             return error
         was_ended = has_ended_leftovers = False

@@ -8,7 +8,6 @@ contain keys. Prefixes and the names of queues and locks are keys too, so `db.na
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -21,8 +20,8 @@ from opentelemetry import context
 from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, StatusCode, Tracer, set_span_in_context
 
-from shardkv.client import AsyncLock, Lock, LockLost, LockTimeout, Mirror, ShardKVError
-from shardkv.client.coordination.locks import Acquisition
+from shardkv.client import AsyncLock, Lock, LockLost, Mirror
+from shardkv.client.coordination.holders import Acquisition
 from shardkv.client.endpoint import ClerkBase
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.loggers import logger_of
@@ -245,27 +244,13 @@ class AcquireCall(LockCall):
             self._undo()
 
     def on_result(self, result: object) -> None:
-        lock = self._instance
-        if isinstance(lock, Lock):
-            own = [holder for holder in lock._holders[:] if holder.caller.runner is lock._runner()]
-            self._holder = own[-1] if own else None
-        super().on_result(True)
+        if isinstance(self._instance, Lock):
+            self._holder = cast(Acquisition | None, result)
+        super().on_result(result is not None)
 
     def _undo(self) -> None:
-        lock, holder = self._instance, self._holder
-        if holder is None or (lease := holder.lease) is None:
-            return
-        if holder in lock._blocks:
-            lock._blocks.remove(holder)
-        with suppress(ShardKVError):  # The caller must get the interruption.
-            lock._release(holder, lease, None)  # `release` might choose another slot of a semaphore.
-
-    def _on_error(self, error: BaseException) -> None:
-        _request, public_frame = self.args
-        if isinstance(error, LockTimeout) and not public_frame.f_locals.get("blocking", True):
-            super().on_result(False)  # `acquire(blocking=False)` catches the error, and returns this.
-        else:
-            self._fail(type(error))
+        if self._holder is not None:
+            self._instance._abandon(self._holder)
 
 
 class ReleaseCall(LockCall):

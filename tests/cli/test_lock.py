@@ -141,6 +141,18 @@ def test_the_whole_tree_has_ended_before_the_lock_passes(
 
 
 @pytest.mark.processes
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends a process together with its parent")
+def test_the_command_dies_if_the_supervisor_is_killed_too(shardkv_cluster: ThrowawayCluster) -> None:
+    script = "echo $PPID; exec sleep 100"
+    with start(shardkv_cluster, "killed twice", "--", "sh", "-c", script) as process:
+        both = process.pid, int(process.stdout.readline())
+        for number in (signal.SIGSTOP, signal.SIGKILL):  # Neither can react to the other's death.
+            for pid in both:
+                os.kill(pid, number)
+        assert process.communicate(timeout=30) == ("", "")  # The pipes stay open while the command runs.
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize("ending", ["exit 4", "sleep 100; exit 4"])
 def test_descendants_end_with_the_command(shardkv_cluster: ThrowawayCluster, ending: str) -> None:
     script = f"sleep 100 & echo $!; read line; {ending}"

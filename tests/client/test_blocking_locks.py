@@ -65,9 +65,9 @@ def test_acquire_and_release_from_different_threads(clerk: ShardClerk) -> None:
     lock = clerk.lock("explicit")
     assert lock.acquire()
     with pytest.raises(RuntimeError, match="this thread already holds the lock"):
-        clerk.lock("explicit").acquire()
+        lock.acquire()
     with pytest.raises(LockTimeout, match="this thread already holds the lock"):
-        clerk.lock("explicit", wait=1000).acquire()
+        lock.acquire(timeout=1000)
     thread = threading.Thread(target=lock.release)
     thread.start()
     thread.join()
@@ -164,7 +164,7 @@ def test_a_forked_child_neither_has_the_lock_nor_releases_it(clerk: ShardClerk) 
 
 
 @pytest.mark.processes
-def test_only_a_certain_deadlock_fails_at_once(clerk: ShardClerk) -> None:
+def test_only_a_block_of_the_main_thread_rejects_its_own_request(clerk: ShardClerk, caplog) -> None:
     """A request that waits ends with "others held it", and one that fails at once with "already holds"."""
 
     def lock():
@@ -173,10 +173,6 @@ def test_only_a_certain_deadlock_fails_at_once(clerk: ShardClerk) -> None:
     def enter():
         with lock():
             pass
-
-    def acquire():
-        (held := lock()).acquire()
-        return held
 
     def dependency():
         with lock():
@@ -193,25 +189,17 @@ def test_only_a_certain_deadlock_fails_at_once(clerk: ShardClerk) -> None:
     with ExitStack() as stack, fails():
         stack.enter_context(lock())
         stack.enter_context(lock())
+    assert not caplog.messages
 
-    held = acquire()
+    (held := lock()).acquire()
     with waits():
-        acquire()  # Its frame may have the address of the first one.
+        enter()
     held.release()
-    next(suspended := dependency())
-    with waits():
-        next(dependency())
-    suspended.close()
-
-    def dispatch(*calls):
-        """Call each function from one frame, as the thread of a pool does."""
-        for call in calls:
-            call()
-
-    for method in ("acquire", "__enter__"):
+    (warning,) = caplog.messages
+    assert "waits for a lock that it has acquired itself" in warning
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(next, suspended := dependency()).result()
         with waits():
-            dispatch(getattr(first := lock(), method), getattr(lock(), method))
-        first.release()
-    with waits():
-        dispatch((first := wrapped()).__enter__, wrapped().__enter__)
-    first.__exit__(None, None, None)
+            pool.submit(next, dependency()).result()
+    suspended.close()
+    assert caplog.messages == [warning], "a pool would log it for each request"

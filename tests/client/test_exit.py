@@ -1,4 +1,4 @@
-"""A program that leaves a blocking clerk open exits cleanly, and releases its locks and registrations. Its
+"""A program that leaves a blocking clerk open exits cleanly, ends its registrations, and releases no lock. Its
 `atexit` functions can still use them.
 """
 
@@ -112,11 +112,6 @@ if mode == "silent":
         time.sleep(0.2)
         clerk.get("a")
     threading.Thread(target=call_during_the_release, daemon=True).start()
-if mode == "slow lookup":
-    from shardkv.wire.util.daemon_calls import DaemonCalls
-    async def look_up():
-        DaemonCalls().start(lambda: time.sleep(100))
-    clerk._on_loop(look_up)
 if mode == "children":
     if not os.fork():
         clerk.lock("children/of the child", ttl=120).acquire()
@@ -133,17 +128,15 @@ def holder(controller, mode):
     return [sys.executable, "-W", "ignore::DeprecationWarning", "-c", HOLDER, mode, controller]
 
 
-@pytest.mark.parametrize(
-    "mode", ["plain", "gevent", "dropped clerk", "children", "slow lookup", "daemon thread"]
-)
-def test_an_exit_releases_what_no_other_thread_may_rely_on(cluster, controller, mode):
+@pytest.mark.parametrize("mode", ["plain", "gevent", "dropped clerk", "children", "daemon thread"])
+def test_an_exit_ends_the_registrations_and_releases_no_lock(cluster, controller, mode):
     if mode == "gevent":
         pytest.importorskip("gevent")
     done = subprocess.run(holder(controller, mode), input="", capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     with cluster.clerk() as clerk:
         left = [key.split(b"/")[1] for key in clerk.scan(prefix=f"{mode}/", keys_only=True)]
-    assert left == ([b"lock", b"slot"] if mode == "daemon thread" else [])
+    assert left == [b"lock", *([b"of the child"] if mode == "children" else []), b"slot"]
 
 
 def test_a_silent_cluster_delays_the_exit_only_briefly_and_fails_no_daemon_thread(cluster, controller):
@@ -195,101 +188,45 @@ def test_a_lock_does_not_keep_unclosed_files_from_being_written_at_exit(controll
 
 
 FINALIZED = """
-import sys, threading, time
+import sys, threading
 from shardkv import ShardClerk
-mode, controller = sys.argv[1:]
-clerk = ShardClerk([controller])
+clerk = ShardClerk([sys.argv[1]])
 
 class Store:
     def __del__(self, get_ident=threading.get_ident, owner=threading.get_ident()):
         print("own thread" if get_ident() == owner else "another thread", flush=True)
 
 def main():
-    lock = clerk.lock(f"finalized/{mode}")
+    lock = clerk.lock("finalized")
     lock.acquire()
     store = Store()
 
 main()
-if mode == "kept":
-    threading.Thread(target=time.sleep, args=(100,), daemon=True).start()
 """
 
 
-@pytest.mark.parametrize("mode", ["released", "kept"])
-def test_the_variables_of_a_locks_holder_are_finalized_on_the_main_thread(controller, mode):
-    output = subprocess.check_output([sys.executable, "-c", FINALIZED, mode, controller], text=True, timeout=60)
+def test_the_variables_of_a_locks_holder_are_finalized_on_the_main_thread(controller):
+    output = subprocess.check_output([sys.executable, "-c", FINALIZED, controller], text=True, timeout=60)
     assert output == "own thread\n"
 
 
-FLUSHER = """
-import sys
-mode, controller = sys.argv[1:]
-if mode == "gevent":
-    from gevent import monkey
-    monkey.patch_all()
-import contextlib, os, threading, time
-from shardkv import ClerkClosed, ShardClerk
-
-class Journal:
-    def __init__(self, clerk):
-        self.clerk = clerk if mode in ("close", "call") else None
-        self.cycle = self if mode == "cycle" else None
-
-    def __del__(self, owner=threading.get_ident()):
-        if mode == "close":
-            self.clerk.close()
-        print("own thread" if threading.get_ident() == owner else "another thread", flush=True)
-        sys.stdin.read()
-        if mode == "call":
-            with contextlib.suppress(ClerkClosed):
-                self.clerk.lock("call/another").acquire()
-                print("the call was not rejected")
-        if mode == "error":
-            raise OSError("the flush has failed")
+RETURNED = """
+import contextlib, sys
+from shardkv import ShardClerk
 
 def main():
-    clerk = ShardClerk([controller], 120)  # The exit frees the clerk and the locks before the journal.
-    ttl = 2 if mode == "slow" else 120
-    clerk.lock(f"{mode}/lock", ttl=ttl, text="leader").acquire()
-    clerk.semaphore(f"{mode}/slot", 2, ttl=ttl).acquire()
-    clerk.register(f"{mode}/registration", "here", ttl=ttl).acquire()
-    stack = contextlib.ExitStack()
-    stack.enter_context(clerk.lock(f"{mode}/block", ttl=ttl))
-    journal = Journal(clerk)
+    clerk = ShardClerk([sys.argv[1]])
+    clerk.lock("returned/lock", ttl=120).acquire()
+    contextlib.ExitStack().enter_context(clerk.lock("returned/block", ttl=120))
+    clerk.register("returned/registration", "here", ttl=120).acquire()
+    with clerk.lock("returned/ended", ttl=120):
+        sys.exit()
 
 main()
-if mode == "thread":
-    threading.Thread(target=time.sleep, args=(100,), daemon=True).start()
 """
-HELD = [b"block", b"lock", b"registration", b"slot"]
 
 
-def start_flusher(controller, mode):
-    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
-    return subprocess.Popen([sys.executable, "-c", FLUSHER, mode, controller], text=True, **pipes)
-
-
-@pytest.mark.parametrize("mode", ["locals", "gevent", "cycle", "close", "error", "slow", "thread"])
-def test_an_exit_releases_nothing_before_the_variables_of_the_holders_are_finalized(cluster, controller, mode):
-    if mode == "gevent":
-        pytest.importorskip("gevent")
-
-    def held():
-        return [key.split(b"/")[1] for key in clerk.scan(prefix=f"{mode}/", keys_only=True)]
-
-    with cluster.clerk() as clerk, start_flusher(controller, mode) as program:
-        assert program.stdout.readline() == "own thread\n"
-        time.sleep(2.5 if mode == "slow" else 0.2)  # The flush takes time, and a slow one outlasts the TTL.
-        assert held() == HELD
-        _, errors = program.communicate(timeout=60)
-        assert program.returncode == 0
-        assert errors.endswith("the flush has failed\n") if mode == "error" else not errors
-        assert held() == ([each for each in HELD if each != b"registration"] if mode == "thread" else [])
-
-
-def test_a_finalizer_that_calls_a_silent_cluster_does_not_hold_up_the_exit(cluster, controller):
-    with start_flusher(controller, "call") as program:
-        assert program.stdout.readline() == "own thread\n"
-        with cluster.pause_leader():
-            assert program.communicate(timeout=60) == ("", "")
-    assert program.returncode == 0
+def test_an_exit_releases_no_lock_of_a_clerk_that_was_a_local_variable(cluster, controller):
+    subprocess.run([sys.executable, "-c", RETURNED, controller], check=True, timeout=60)
+    with cluster.clerk() as clerk:
+        assert list(clerk.scan(prefix="returned/", keys_only=True)) == [b"returned/block", b"returned/lock"]

@@ -1,16 +1,15 @@
 """Which acquisition of a lock object a watcher, the end of a block, or an `ExitStack` refers to."""
 
 import asyncio
+import gc
 import os
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
-from contextvars import copy_context
+from weakref import ref
 
 import pytest
 
-from shardkv import LockLost
-from shardkv.client.coordination import locks
+from shardkv import LockLost, LockTimeout
 from tests.client.one_clerk import against_one_group
 from tests.helpers.waiting import until
 
@@ -60,96 +59,66 @@ async def test_a_released_slot_does_not_show_the_event_of_a_waiter(group, clerk)
 
 
 @against_one_group
-async def test_an_async_block_releases_the_lock_that_it_has_taken_again(group, clerk):
-    async def without(lock):
-        await lock.release()
-        await lock.acquire()
-
-    async with clerk.lock("a") as lock:
-        await in_a_task(without(lock))
-    assert await clerk.holder("a") is None
-    for release in (directly, in_a_task):
-        for acquire in (directly, in_a_task):
-            async with clerk.lock("a") as outer, clerk.lock("b") as inner:
-                for _ in range(2):
-                    await release(outer.release())
-                    await release(inner.release())
-                    await acquire(outer.acquire())
-                    await acquire(inner.acquire())
-            assert await clerk.holder("a") is await clerk.holder("b") is None
+async def test_only_its_end_releases_what_a_block_holds(group, clerk):
+    for shared in (clerk.lock("a"), clerk.semaphore("b", 2), clerk.register("c", "here")):
+        async with shared as target:
+            for release in (shared.release, target.release):
+                for call in (directly, in_a_task):
+                    with pytest.raises(RuntimeError, match="held by a `with` block"):
+                        await call(release())
+            assert target.held
+        assert not shared.held
 
 
 @against_one_group
-async def test_an_async_block_leaves_the_lock_of_another_caller_alone(group, clerk):
-    lock = clerk.lock("a")
-
-    async def other_caller(delay, acquire=in_a_task):
-        await asyncio.sleep(delay)
-        await acquire(lock.acquire())
-        await asyncio.sleep(10)
-        await lock.release()  # This raises RuntimeError if the block has released it.
-
-    other = asyncio.create_task(other_caller(1))  # It was started outside the block.
-    async with lock:
-        await in_a_task(lock.release())
-        await asyncio.sleep(2)
-    await other
-    async with lock:
-        other = asyncio.create_task(other_caller(1))  # It was started before the release.
-        await lock.release()
-        await asyncio.sleep(2)
-    await other
-    async with lock:
-        other = asyncio.create_task(other_caller(0))  # It was already waiting at the release.
-        await asyncio.sleep(1)
-        await in_a_task(lock.release())
-        await asyncio.sleep(2)
-    await other
-    async with lock:
-        await lock.release()
-        other = asyncio.create_task(other_caller(0, directly))  # It still runs at the end of the block.
-        await asyncio.sleep(2)
-    await other
-
-
-@against_one_group
-async def test_a_task_with_its_own_lock_object_is_independent_of_a_block_that_has_released(group, clerk):
-    own = clerk.lock("a")
-    async with clerk.lock("a") as lock:
-        await lock.release()
-        await in_a_task(own.acquire())
-    assert (await clerk.holder("a")).fence == own.fence
-    await in_a_task(own.release())
-    assert await clerk.holder("a") is None
-
-
-@against_one_group
-async def test_a_block_releases_only_a_slot_that_was_acquired_inside_it(group, clerk):
+async def test_blocks_and_calls_of_acquire_keep_their_slots_apart(group, clerk):
     semaphore = clerk.semaphore("a", 3)
-
-    async def take():
+    await in_a_task(semaphore.acquire())
+    others = semaphore.fence
+    with pytest.raises(RuntimeError, match="so call `release"):
+        await semaphore.__aexit__(None, None, None)
+    async with semaphore as block:
+        with pytest.raises(RuntimeError, match="held by a `with` block"):
+            await semaphore.release()
         await semaphore.acquire()
-
-    await take()
-    async with semaphore as slot:
-        await slot.release()
-    assert await clerk.count(prefix="a/") == 1
-    async with semaphore:
-        await take()
+        own = semaphore.fence
+    assert not block.held and semaphore.fence == own
+    async with semaphore as block:
         await semaphore.release()
-    assert await clerk.count(prefix="a/") == 1
+        assert block.held
+    assert semaphore.fence == others
+    await semaphore.release()
+    assert await clerk.count(prefix="a/") == 0
 
 
 @against_one_group
-async def test_ended_blocks_do_not_accumulate_in_the_context(group, clerk):
-    slots = []
-    for _ in range(5):
-        async with clerk.semaphore("a", 2) as slot:
-            slots.append(slot)
-    assert len(locks._block_ids.get()) == 1
+async def test_a_holder_can_name_its_slot(group, clerk):
+    semaphore, fences = clerk.semaphore("a", 3), {0: [], 1: [], 2: []}
+
+    async def work():
+        async with semaphore as held:
+            assert (await clerk.holder(f"a/{held.slot}")).fence == held.fence
+            fences[held.slot].append(held.fence)
+            await asyncio.sleep(1)
+
+    await asyncio.gather(*(work() for _ in range(9)))
+    assert all(each and each == sorted(set(each)) for each in fences.values())
+    async with clerk.lock("b") as lock:
+        assert lock.slot == 0
 
 
-@pytest.mark.versions
+@against_one_group
+async def test_tasks_share_a_loss_once_it_is_unknown_which_block_has_ended(group, clerk):
+    semaphore, stacks = clerk.semaphore("a", 2, ttl=2), [AsyncExitStack(), AsyncExitStack()]
+    first, second = [await asyncio.create_task(stack.enter_async_context(semaphore)) for stack in stacks]
+    await stacks[1].aclose()
+    await clerk.delete(f"a/{second.slot}")
+    await asyncio.wait_for(first.lost.wait(), 5)
+    with pytest.raises(LockLost):
+        await stacks[0].aclose()
+    assert await clerk.count(prefix="a/") == 0
+
+
 @against_one_group
 async def test_an_async_exit_stack_that_a_helper_has_filled_releases_its_own_slots(group, clerk):
     semaphore = clerk.semaphore("a", 3)
@@ -201,73 +170,6 @@ def test_a_thread_that_watches_a_pending_lock_learns_of_its_loss(shardkv_clerk, 
 
 
 @pytest.mark.processes
-def test_a_block_releases_the_lock_that_it_has_taken_again(shardkv_clerk, pool):
-    def in_a_thread(call):
-        """Make the call as `asyncio.to_thread` does."""
-        pool.submit(copy_context().run, call).result()
-
-    with shardkv_clerk.lock("a") as lock:
-        in_a_thread(lock.release)
-        in_a_thread(lock.acquire)
-    assert shardkv_clerk.holder("a") is None
-    with shardkv_clerk.lock("a") as outer, shardkv_clerk.lock("b") as inner:
-        pool.submit(outer.release).result()
-        inner.release()
-        outer.acquire()
-        in_a_thread(inner.acquire)
-    assert shardkv_clerk.holder("a") is shardkv_clerk.holder("b") is None
-
-
-@pytest.mark.processes
-def test_a_generators_block_releases_its_lock_although_each_step_has_another_context(shardkv_clerk):
-    def steps():
-        with shardkv_clerk.lock("a") as lock:
-            lock.release()
-            yield True
-            lock.acquire()
-
-    generator = steps()
-    while copy_context().run(next, generator, False):
-        pass
-    assert shardkv_clerk.holder("a") is None
-
-
-@pytest.mark.processes
-def test_a_block_leaves_the_lock_of_a_worker_that_it_has_started(shardkv_clerk, pool):
-    lock, has_acquired, has_block_ended = shardkv_clerk.lock("a"), threading.Event(), threading.Event()
-
-    def work():
-        lock.acquire()
-        has_acquired.set()
-        assert has_block_ended.wait(30)
-        lock.release()  # This raises RuntimeError if the block has released it.
-
-    with lock:
-        lock.release()
-        worker = pool.submit(copy_context().run, work)
-        assert has_acquired.wait(30)
-    has_block_ended.set()
-    worker.result()
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize("has_context", [False, True], ids=["run_in_executor", "to_thread"])
-def test_a_job_with_its_own_lock_object_is_independent_of_a_block_that_has_released(
-    shardkv_clerk, pool, has_context
-):
-    def in_the_pool(call):
-        return (pool.submit(copy_context().run, call) if has_context else pool.submit(call)).result()
-
-    own = shardkv_clerk.lock("a")
-    with shardkv_clerk.lock("a") as lock:
-        lock.release()
-        in_the_pool(own.acquire)
-    assert shardkv_clerk.holder("a").fence == own.fence
-    in_the_pool(own.release)
-    assert shardkv_clerk.holder("a") is None
-
-
-@pytest.mark.processes
 def test_a_forked_child_does_not_watch_the_waiter_of_its_parent(shardkv_clerk, pool):
     lock = shardkv_clerk.lock("a", wait=30)
     unused = lock.lost
@@ -282,25 +184,75 @@ def test_a_forked_child_does_not_watch_the_waiter_of_its_parent(shardkv_clerk, p
 
 
 @pytest.mark.processes
-def test_a_block_leaves_a_lock_alone_that_another_thread_has_acquired(shardkv_clerk, pool):
-    lock = shardkv_clerk.lock("a")
-    for release in (lock.release, lambda: pool.submit(lock.release).result()):
-        with lock:
-            release()
-            pool.submit(lock.acquire).result()
-        assert lock.held
-        lock.release()
-    with lock:
-        other = threading.Thread(target=copy_context().run, args=(lock.acquire,))
-        lock.release()
-        other.start()
-        other.join()
-    assert lock.held
-    lock.release()
+def test_no_thread_releases_the_lock_of_a_block(shardkv_clerk, pool):
+    with shardkv_clerk.lock("a") as lock:
+        for release in (lock.release, lambda: pool.submit(lock.release).result()):
+            with pytest.raises(RuntimeError, match="held by a `with` block"):
+                release()
+        assert shardkv_clerk.holder("a").fence == lock.fence
+    assert shardkv_clerk.holder("a") is None
 
 
 @pytest.mark.processes
-@pytest.mark.versions
+def test_a_loss_reaches_the_block_whose_own_slot_a_pool_has_released(shardkv_clerk, pool):
+    semaphore = shardkv_clerk.semaphore("a", 3, ttl=2, wait=0)
+    ended, still_open = (pool.submit(semaphore.__enter__).result() for _ in range(2))
+    pool.submit(semaphore.__exit__, None, None, None).result()
+    shardkv_clerk.delete(f"a/{ended.slot}")
+    assert still_open.lost.wait(30)
+    with pytest.raises(LockTimeout, match="has not released it"), semaphore:
+        pass
+    with pytest.raises(LockLost):
+        pool.submit(semaphore.__enter__).result()  # It would wait for a block of its own thread.
+    with pytest.raises(LockLost):
+        semaphore.__exit__(None, None, None)
+    with semaphore as later:
+        assert not later.lost.is_set()
+
+
+@pytest.mark.processes
+def test_a_loss_that_only_a_release_reveals_reaches_the_other_blocks(shardkv_clerk, pool):
+    semaphore = shardkv_clerk.semaphore("a", 2, ttl=600)
+    other = pool.submit(semaphore.__enter__).result()
+    with pytest.raises(LockLost), semaphore as own:
+        shardkv_clerk.delete(f"a/{own.slot}")
+    assert other.lost.is_set()
+    with pytest.raises(LockLost):
+        pool.submit(semaphore.__exit__, None, None, None).result()
+
+
+@pytest.mark.processes
+def test_tasks_of_one_thread_release_their_own_slots_of_a_blocking_semaphore(shardkv_clerk):
+    semaphore = shardkv_clerk.semaphore("a", 2)
+
+    async def work(steps):
+        with semaphore as held:
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            return held.held
+
+    async def main():
+        return await asyncio.gather(work(1), work(3))
+
+    assert asyncio.run(main()) == [True, True]
+
+
+@pytest.mark.processes
+def test_a_lock_stays_held_although_the_program_drops_it_and_its_clerk(shardkv_cluster, shardkv_clerk):
+    def take():
+        clerk = shardkv_cluster.clerk()
+        clerk.lock("a").acquire()
+        ExitStack().enter_context(clerk.lock("b"))
+        return ref(clerk)
+
+    dropped = take()
+    gc.collect()
+    assert shardkv_clerk.count() == 2
+    dropped().close()
+    assert shardkv_clerk.count() == 0
+
+
+@pytest.mark.processes
 def test_an_exit_stack_that_a_helper_has_filled_releases_its_own_slots(shardkv_clerk):
     semaphore = shardkv_clerk.semaphore("a", 3)
 

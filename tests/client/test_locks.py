@@ -179,8 +179,6 @@ async def test_acquire_and_release(group: OneGroup, clerk: AsyncShardClerk) -> N
     assert not lock.held and await clerk.holder("a") is None
     with pytest.raises(RuntimeError, match="is not held"):
         await lock.release()
-    async with lock:
-        await lock.release()  # A block may release its lock early.
     await lock.acquire()
     await clerk.delete("a")
     await asyncio.sleep(5)  # Outside a block, the loss cancels nothing.

@@ -5,7 +5,7 @@ import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack
 
 import pytest
 
@@ -95,12 +95,11 @@ async def test_the_target_of_a_block_never_refers_to_another_slot(group, clerk):
         await semaphore.acquire()
         assert outer.fence == fence != semaphore.fence
         await semaphore.release()
-        async with semaphore as early:
-            await early.release()
-            assert not early.held
-            with pytest.raises(RuntimeError, match="not held"):
-                await early.release()
-        assert outer.fence == fence and not early.held
+        async with semaphore as ended:
+            pass
+        with pytest.raises(RuntimeError, match="the end of a block has released this slot"):
+            _ = ended.fence
+        assert outer.fence == fence and not ended.held
 
 
 @against_one_group
@@ -123,29 +122,6 @@ async def test_a_program_may_replace_the_event_for_a_loss(group, clerk):
     lock.lost = stop
     await clerk.delete("a")
     await asyncio.wait_for(stop.wait(), 5)
-
-
-@against_one_group
-async def test_a_block_that_has_released_early_leaves_the_next_caller_alone(group, clerk):
-    lock = clerk.lock("a")
-
-    async def acquire_and_release():
-        await lock.acquire()
-        await asyncio.sleep(2)
-        await lock.release()
-
-    for work in (lambda: hold(lock, 2), acquire_and_release):
-        async with lock:
-            other = asyncio.create_task(work())
-            await lock.release()
-            await asyncio.sleep(1)
-        assert await clerk.holder("a") is not None
-        await other
-    for again in (lock.acquire, lambda: asyncio.create_task(lock.acquire())):
-        async with lock:
-            await lock.release()
-            await again()
-        assert await clerk.holder("a") is None
 
 
 @against_one_group
@@ -210,11 +186,11 @@ def test_blocks_may_move_between_the_threads_of_pools(shardkv_clerk):
             pool.submit(next, dependency(lock)).result()
         blocks = [dependency(semaphore), dependency(semaphore)]
         older, newer = (pool.submit(next, block).result() for block in blocks)
-        kept, _ = older.pair
         assert pool.submit(lambda: older.fence).result() != newer.fence
     assert next(holder, None) is next(blocks[1], None) is None
-    assert list(shardkv_clerk.scan(keys_only=True)) == [kept]
+    assert older.held and shardkv_clerk.count(prefix="b/") == 2
     blocks[0].close()
+    assert shardkv_clerk.count() == 0
 
 
 @pytest.mark.processes
@@ -229,25 +205,6 @@ def test_blocks_that_end_at_the_same_time_on_other_threads_release_a_slot_each(s
 
 
 @pytest.mark.processes
-def test_a_dependency_that_calls_acquire_releases_its_own_slot(shardkv_clerk):
-    semaphore = shardkv_clerk.semaphore("a", 2)
-
-    @contextmanager
-    def dependency():
-        semaphore.acquire()
-        key, _ = semaphore.pair
-        yield key
-        semaphore.release()
-
-    older, newer = dependency(), dependency()
-    with ThreadPoolExecutor(1) as pool:
-        _, kept = (pool.submit(block.__enter__).result() for block in (older, newer))
-        pool.submit(older.__exit__, None, None, None).result()
-    assert list(shardkv_clerk.scan(keys_only=True)) == [kept]
-    newer.__exit__(None, None, None)
-
-
-@pytest.mark.processes
 def test_the_target_of_a_block_keeps_its_semaphore_from_being_collected(shardkv_clerk):
     slot = shardkv_clerk.semaphore("a", 2).__enter__()
     assert shardkv_clerk.count(prefix="a/") == 1 and slot.held
@@ -257,20 +214,12 @@ def test_the_target_of_a_block_keeps_its_semaphore_from_being_collected(shardkv_
 
 @pytest.mark.processes
 def test_the_next_job_of_any_worker_thread_waits_for_a_lock_that_was_passed_on(shardkv_clerk):
-    lock, errors = shardkv_clerk.lock("a", wait=0.01), []
-
-    def take(then=lambda: None):
-        try:
-            lock.acquire()
-        except LockTimeout as error:
-            errors.append(str(error))
-        then()
-
-    (thread := threading.Thread(target=lambda: [take(then=take), take()])).start()
-    thread.join()
+    lock = shardkv_clerk.lock("a", wait=0.01)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.acquire).result()
+        with pytest.raises(LockTimeout, match="others held"):
+            pool.submit(lock.acquire).result()
     lock.release()
-    nested, next_job = errors
-    assert "already holds" in nested and "others held" in next_job
 
 
 @pytest.mark.processes
