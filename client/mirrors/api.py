@@ -152,7 +152,9 @@ class Mirror(Mapping[KeyT, ValueT]):
         one. Compare the versions themselves: two entries with the same value are equal.
         Raises ValueError if the key is outside the mirror's range.
         """
-        return self._write_blocking(self._new_write(key, self._encode(value)), version, ttl, timeout)
+        return self._write_blocking(
+            self._new_write(key, self._encode(key, value, version)), version, ttl, timeout
+        )
 
     def delete_if(self, key: Key, version: int | None, *, timeout: float | None = None) -> bool:
         """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
@@ -274,8 +276,17 @@ class Mirror(Mapping[KeyT, ValueT]):
 
     # ---- Writes
 
-    def _encode(self, value: Any) -> bytes:
-        return value_to_bytes(value) if self._translator is None else self._translator.encode(value)
+    def _encode(self, key: Key, value: Any, version: int | None) -> bytes:
+        translator = self._translator
+        if translator is None:
+            return value_to_bytes(value)
+        full_key = translator.full_key(key)
+        if version and translator.was_read_partly(full_key):
+            stored, its_version = self._working_feed().pairs.get(full_key) or (None, None)
+            if its_version != version:
+                return translator.encode_over(full_key, value)
+            translator.check_replaceable(full_key, stored)
+        return translator.encode(value)
 
     def _new_write(self, key: Key, value: bytes | None) -> OwnWrite:
         """Raises ValueError for a key that the watch would never deliver, so that its write would stay."""
@@ -362,7 +373,7 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
         timeout: float | None = None,
     ) -> int | None:
         """Set `key` to `value` if the key has `version`, and show that at once. See `Mirror.put_if`."""
-        return await self._write(self._new_write(key, self._encode(value)), version, ttl, timeout)
+        return await self._write(self._new_write(key, self._encode(key, value, version)), version, ttl, timeout)
 
     async def delete_if(self, key: Key, version: int | None, *, timeout: float | None = None) -> bool:  # type: ignore[override]
         """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""

@@ -145,6 +145,11 @@ def _is_equal(left: Any, right: Any) -> bool:
     return bool(left == right)
 
 
+def is_record(value: object) -> bool:
+    """Whether the value is a dataclass or a pydantic model."""
+    return is_dataclass(type(value)) or hasattr(type(value), "__pydantic_fields__")
+
+
 def _fields(value: Any) -> dict[str, object] | None:
     """The fields of a dataclass or a pydantic model, or None for any other value."""
     if is_dataclass(type(value)):

@@ -10,6 +10,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from sys import maxunicode
@@ -19,8 +20,16 @@ from shardkv.client.change_history.pager import PastChange
 from shardkv.client.entries import Entry
 from shardkv.client.errors import DecodeError, KeyTooLarge
 from shardkv.client.generics import KeyT, ValueT
-from shardkv.client.namespace.codecs import BYTES, TEXT, Codec
+from shardkv.client.namespace.codecs import BYTES, JSON, TEXT, Codec
 from shardkv.client.namespace.comparison import claims_equality, differences, find_difference
+from shardkv.client.namespace.typed_json import kind_of
+from shardkv.client.namespace.unknown_fields import (
+    HeldJob,
+    Mark,
+    PartialReads,
+    found_fields,
+    unknown_field_error,
+)
 from shardkv.client.requests import (
     BatchBuilder,
     K,
@@ -35,7 +44,7 @@ from shardkv.client.requests import (
     to_bytes,
 )
 from shardkv.client.txn.atomic import AtomicBuilder
-from shardkv.client.txn.buffer import AsyncTransactionBase
+from shardkv.client.txn.buffer import AsyncTransactionBase, values_read
 from shardkv.client.watches.manager import Change, Reset
 from shardkv.wire.kv.frames import FIRST_KEY, after_prefix
 
@@ -54,7 +63,7 @@ class Translator(Generic[KeyT, ValueT]):
     Keys are returned as str if the prefix is a str, and as bytes otherwise, as `os.listdir` does with names.
     """
 
-    def __init__(self, prefix: KeyT, codec: Codec[ValueT]) -> None:
+    def __init__(self, prefix: KeyT, codec: Codec[ValueT], partial_reads: PartialReads) -> None:
         if not isinstance(prefix, str | bytes):
             raise TypeError(f"the prefix of a namespace must be bytes or str, not {type(prefix).__name__}")
         if not isinstance(codec, Codec):
@@ -65,10 +74,12 @@ class Translator(Generic[KeyT, ValueT]):
         self.prefix: KeyT = prefix
         self.codec = codec
         self._prefix = _key_bytes(prefix)
+        self._partial_reads, self._kind = partial_reads, kind_of(codec)
+        self._reads_everything = codec is BYTES or codec is TEXT or codec is JSON
 
     def nested(self, prefix: Key, codec: Codec[Any] | None) -> Translator[KeyT, Any]:
         full = self._prefix + _key_bytes(prefix)
-        return Translator(self._as_key(full), self.codec if codec is None else codec)
+        return Translator(self._as_key(full), self.codec if codec is None else codec, self._partial_reads)
 
     # ---- Arguments
 
@@ -101,6 +112,39 @@ class Translator(Generic[KeyT, ValueT]):
             raise TypeError(f"the codec's `encode` must return bytes or str, not {type(data).__name__}")
         return to_bytes(data)
 
+    def encode_over(self, full_key: bytes, value: ValueT) -> bytes:
+        """Encode a value for a write or a comparison that cannot look at the stored record first."""
+        if (field := self._partial_reads.field_of(self._kind, full_key)) is not None:
+            raise unknown_field_error(
+                f"a record that this clerk has read, probably key {quoted(full_key)},", field
+            )
+        return self.encode(value)
+
+    def encode_job(self, payload: ValueT) -> bytes:
+        if (
+            not self._reads_everything
+            and (field := self._partial_reads.field_of_held_job(self._kind)) is not None
+        ):
+            raise unknown_field_error("the payload of a job that this worker holds", field)
+        return self.encode(payload)
+
+    def was_read_partly(self, full_key: bytes) -> bool:
+        """Whether a write of the key needs `check_replaceable`. See `namespace/unknown_fields.py`."""
+        return not self._reads_everything and self._partial_reads.field_of(self._kind, full_key) is not None
+
+    def check_replaceable(self, full_key: bytes, stored: bytes | None) -> None:
+        """Raise ValueError if the stored record has a field that the codec's type lacks."""
+        if stored is None or self._reads_everything:
+            return
+        with suppress(DecodeError):  # No value can be derived from such a record.
+            _, field = self._decode_with_field(full_key, stored)
+            if field is not None:
+                raise unknown_field_error(f"key {quoted(full_key)}", field)
+
+    def marks_before_read(self, full_keys: Iterable[bytes], consistency: str = "leader") -> list[Mark]:
+        """Return the marks of partial reads that a read, which begins now, makes obsolete."""
+        return self._partial_reads.marks_of(self._kind, full_keys) if consistency == "leader" else []
+
     def encode_expected(self, value: ValueT | None) -> bytes | None:
         return None if value is None else self.encode(value)
 
@@ -128,6 +172,30 @@ class Translator(Generic[KeyT, ValueT]):
 
     def decode(self, full_key: bytes, data: bytes) -> ValueT:
         """Decode the value of a key. Raises DecodeError."""
+        if self._reads_everything:
+            return self._decode(full_key, data)
+        value, field = self._decode_with_field(full_key, data)
+        if field is not None:
+            self._partial_reads.mark(self._kind, full_key, field)
+        return value
+
+    def decode_job(self, key: bytes, data: bytes, job: HeldJob | None) -> ValueT:
+        """Decode a payload. `job` is None for a buried job. Raises DecodeError."""
+        value, field = self._decode_with_field(key, data)
+        if field is not None and job is not None:
+            self._partial_reads.mark_job(self._kind, job, field)
+        return value
+
+    def _decode_with_field(self, full_key: bytes, data: bytes) -> tuple[ValueT, str | None]:
+        """Return the value, and a stored field that it lacks, if there is one."""
+        fields: list[str] = []
+        token = found_fields.set(fields)
+        try:
+            return self._decode(full_key, data), next(iter(fields), None)
+        finally:
+            found_fields.reset(token)
+
+    def _decode(self, full_key: bytes, data: bytes) -> ValueT:
         try:
             return self.codec.decode(data)
         except Exception as error:
@@ -144,11 +212,22 @@ class Translator(Generic[KeyT, ValueT]):
         """Whether `stored` holds the same data as `expected`, in other bytes."""
         try:
             return stored != expected and self.is_same_value(full_key, stored, expected)
-        except Exception:  # The codec or a value's `==` has failed, but a batch must report its other writes.
+        except Exception:
+            # The codec or a value's `==` has failed, but a batch must report its other writes. If the record
+            # has an unknown field, its key is marked now, so that the next attempt raises that error.
             return False
 
     def is_same_value(self, full_key: bytes, first: bytes, second: bytes) -> bool:
-        """Whether two encodings hold the same data. Raises DecodeError."""
+        """Whether the stored encoding, which comes first, holds the same data as the second.
+
+        Raises DecodeError, or ValueError if that depends on a field which the codec's type lacks.
+        """
+        if not self._has_same_fields(full_key, first, second):
+            return False
+        self.check_replaceable(full_key, first)
+        return True
+
+    def _has_same_fields(self, full_key: bytes, first: bytes, second: bytes) -> bool:
         one, other = self.decode(full_key, first), self.decode(full_key, second)
         if not claims_equality(one, other):
             # The cause may be a NaN or a missing `==`, but also data that only the codec can see.
@@ -201,12 +280,24 @@ class Translator(Generic[KeyT, ValueT]):
     def event(self, event: Any) -> Any:
         """Translate a watch event, keeping its token. Raises DecodeError."""
         if isinstance(event, Change):
+            self._check_is_text(event.key)
             change = self.change(event)
             object.__setattr__(change, "_is_null", change.value is None and event.value is not None)
             return change
         if isinstance(event, Reset):
             return replace(event, start=self._bound(event.start), end=self._bound(event.end))
         return event
+
+    def _check_is_text(self, full_key: bytes) -> None:
+        """Surrogate escapes do not sort as their bytes do, so a `Reset` would cover the wrong keys."""
+        try:
+            if isinstance(self.prefix, str):
+                self.strip(full_key).decode()
+        except UnicodeDecodeError as error:
+            raise DecodeError(
+                f"key {quoted(full_key)} is not UTF-8: to watch it, give the namespace a `bytes` prefix",
+                full_key,
+            ) from error
 
     def _bound(self, full_key: bytes) -> Any:
         """Translate a bound of a range.
@@ -267,7 +358,8 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
 
     def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `value`."""
-        self._batch.put(self._translator.full_key(key), self._translator.encode(value), ttl=ttl)
+        full_key = self._translator.full_key(key)
+        self._batch.put(full_key, self._translator.encode_over(full_key, value), ttl=ttl)
 
     def append(self, key: Key, value: ValueT) -> None:
         """Append to the value of `key`. The codec must be BYTES or TEXT."""
@@ -284,7 +376,7 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
         """
         translator = self._translator
         full_key, before = translator.full_key(key), translator.encode_expected(expected)
-        after = translator.encode(new)
+        after = translator.encode(new) if before is None else translator.encode_over(full_key, new)
         if before is None or translator.has_one_encoding:
             self._batch.cas(full_key, before, after, ttl=ttl)
         else:
@@ -297,7 +389,9 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
 
     def put_if(self, key: Key, value: ValueT, version: int | None, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `value` if the key has `version`."""
-        self._batch.put_if(self._translator.full_key(key), self._translator.encode(value), version, ttl=ttl)
+        translator, full_key = self._translator, self._translator.full_key(key)
+        data = translator.encode_over(full_key, value) if version else translator.encode(value)
+        self._batch.put_if(full_key, data, version, ttl=ttl)
 
     def incr(self, key: Key, by: int = 1, *, ttl: Ttl | None = None) -> None:
         """Add `by` to the counter at `key`."""
@@ -320,7 +414,13 @@ class AsyncTransactionViewBase(WriterView, Generic[KeyT, ValueT]):
 
     def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> None:
         """Set `key` to `value` at the commit."""
-        self._tx.put(self._translator.full_key(key), self._translator.encode(value), ttl=ttl, keep_ttl=keep_ttl)
+        translator, full_key = self._translator, self._translator.full_key(key)
+        if translator.was_read_partly(full_key) and (read := values_read(self._tx, full_key)):
+            translator.check_replaceable(full_key, read[0])  # The commit expects this very record.
+            data = translator.encode(value)
+        else:
+            data = translator.encode_over(full_key, value)
+        self._tx.put(full_key, data, ttl=ttl, keep_ttl=keep_ttl)
 
     def append(self, key: Key, value: ValueT) -> None:
         """Append to the value of `key` at the commit. The codec must be BYTES or TEXT."""

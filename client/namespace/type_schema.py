@@ -2,19 +2,16 @@
 
 A type has up to two spellings in JSON: by the names of its fields, and by the aliases of those models that have
 `serialize_by_alias`. An alias may be for output only. pydantic then ignores its key, and the field gets its
-default. Version 0.12 has stored values under such aliases, so `TypeSchema.add_names` makes them readable.
-
-The inference of what a model's validator does with such an alias is frozen. A validator is arbitrary code, so
-trial runs only guess what it means, and each change to them has misread the values of another model.
+default. Version 0.12 has stored values under such aliases, so `TypeSchema.with_names` makes them readable. It
+rejects an object that a validator would see first, because nothing shows whether that converts the alias.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from itertools import product
-from typing import Any, NoReturn
+from typing import Any
 
 Schema = Mapping[str, Any]
 WITH_FIELDS = ("model-fields", "dataclass-args", "typed-dict")
@@ -31,6 +28,12 @@ class TypeSchema:
         self._definitions = {each["ref"]: each for each in root.get("definitions", ())}
         self._excluded: dict[type | None, dict[str, Schema]] = {}  # The fields that each class may omit.
         self.reads_aliases = True  # Whether pydantic reads each alias that it writes back into its field.
+        self.may_drop_fields = False  # Whether a part of the type ignores the fields that it lacks.
+        self.keeps_extra_fields = False  # Whether a part of it has `extra="allow"`.
+        self.has_own_init = False  # Whether a model has an `__init__`, which validates with its own settings.
+        self.is_lazy = False  # Whether a value contains an iterator, which can be read only once.
+        self.aliases: set[str] = set()
+        self.computed_fields: set[str] = set()  # Their names and aliases.
         self._inspect()
 
     def _inspect(self) -> None:
@@ -43,13 +46,27 @@ class TypeSchema:
                 continue
             seen.add((id(schema), id(owner)))
             pending += [(nested, owner) for nested in _nested(schema)]
+            self.has_own_init |= schema.get("custom_init", False)
+            self.is_lazy |= schema["type"] == "generator"
             if schema["type"] in WITH_FIELDS:
+                self._inspect_keys(schema, owner)
                 fields, keys = _fields(schema), _output_keys(schema, owner)
                 if list(keys) != list(keys.values()):
                     self.reads_aliases &= _reads_keys(fields, keys)
                 for name, field in fields.items():
                     if field.get("serialization_exclude") or field.get("serialization_exclude_if"):
                         self._excluded.setdefault(owner.get("cls"), {})[name] = field
+
+    def _inspect_keys(self, schema: Schema, owner: Schema) -> None:
+        """Note which keys of a stored object belong to this record, and what happens to the others."""
+        extra = schema.get("extra_behavior") or owner.get("config", {}).get("extra_fields_behavior")
+        self.may_drop_fields |= extra in (None, "ignore")
+        self.keeps_extra_fields |= extra == "allow"
+        for name, field in _fields(schema).items():
+            if "validation_alias" in field:
+                self.aliases.update(step for path in _input_paths(name, field) for step in path)
+        for field in schema.get("computed_fields", ()):
+            self.computed_fields |= {field["property_name"], field.get("alias", field["property_name"])}
 
     def excluded_fields(self, value: object) -> list[str]:
         """The names of the fields that the class of this value omits from its JSON."""
@@ -59,90 +76,78 @@ class TypeSchema:
             if field.get("serialization_exclude") or field["serialization_exclude_if"](getattr(value, name))
         ]
 
-    def add_names(self, data: bytes) -> bytes:
-        """Return the JSON with each field that is stored under its alias also under its name."""
+    def with_names(self, data: bytes) -> bytes:
+        """Return the JSON with each field that is stored under an output-only alias under its name instead.
+
+        Raises ValueError if a validator would get such a field.
+        """
         try:
             document = json.loads(data)
         except (ValueError, RecursionError):
             return data  # The validator reports this.
         is_changed = False
-        pending: list[tuple[Any, Schema, Schema, list[Schema]]] = [(document, self._root, self._root, [])]
+        pending: list[tuple[Any, Schema, Schema, bool]] = [(document, self._root, self._root, False)]
         seen = set[tuple[int, int]]()  # Several members of a union may lead to the same schema.
         while pending:
-            part, schema, owner, validators = pending.pop()
+            part, schema, owner, has_validator = pending.pop()
             schema = self._definitions.get(schema.get("schema_ref"), schema)
             if not isinstance(part, dict | list) or (id(part), id(schema)) in seen:
                 continue
             seen.add((id(part), id(schema)))
             owner = schema if "config" in schema else owner
             if schema["type"] in INPUT_VALIDATORS:
-                pending.append((part, schema["schema"], owner, [*validators, schema]))
+                pending.append((part, schema["schema"], owner, True))
             elif schema["type"] not in WITH_FIELDS:
                 for item, nested in _items(part, schema):
-                    pending.append((item, nested, owner, validators if item is part else []))
+                    pending.append((item, nested, owner, has_validator and item is part))
             elif isinstance(part, dict):
                 fields, keys = _fields(schema), _output_keys(schema, owner)
-                is_changed |= _add_names(part, fields, keys, validators)
+                is_changed |= _rename(part, fields, keys, has_validator)
                 for name, key in keys.items():
-                    pending.append((part.get(name, part.get(key)), fields[name], owner, []))
+                    pending.append((part.get(name, part.get(key)), fields[name], owner, False))
         return json.dumps(document).encode() if is_changed else data
 
 
-def _add_names(
-    stored: dict[str, Any], fields: dict[str, Schema], keys: dict[str, str], validators: list[Schema]
+def _rename(
+    stored: dict[str, Any], fields: dict[str, Schema], keys: dict[str, str], has_validator: bool
 ) -> bool:
-    """Copy the fields of one object from their `keys` to their names. Return whether there were any."""
+    """Move the fields of one object from their `keys` to their names. Return whether there were any."""
     # An alias that is also the name of a field does not show how the object is spelled.
     has_aliases = any(key in stored and key not in keys for key in keys.values())
-    if not has_aliases or _reads_keys(fields, keys):  # A needless name would count as an extra field.
+    if not has_aliases or _reads_keys(fields, keys):
         return False
-    missing = {name: key for name, key in keys.items() if key in stored and name not in stored}
-    supplied = _passed_on(validators, stored) if validators else {}
-    converted = {
-        name for name in missing if name in supplied and _converts(validators, stored, name, keys[name])
+    # A field that is stored under its name too keeps that value, unless the name is another field's alias.
+    moved = {
+        name: key
+        for name, key in keys.items()
+        if key in stored and key != name and (name not in stored or name in keys.values())
     }
-    stored.update({name: stored[key] for name, key in missing.items() if name not in converted})
-    return True
+    for name, key in moved.items():
+        if has_validator and [key] not in _input_paths(name, fields[name]):
+            raise ValueError(
+                f"the field {name!r} is stored as {key!r}, which is an alias only for output. Add it to the "
+                "field's `validation_alias`, or remove the alias if the validator converts it"
+            )
+    if has_validator:
+        return False
+    values = {name: stored[key] for name, key in moved.items()}
+    for key in set(moved.values()):
+        del stored[key]
+    stored.update(values)
+    return bool(moved)
 
 
-def _converts(validators: list[Schema], stored: dict[str, Any], name: str, alias: str) -> bool:
-    """Whether the validators derive a field from its alias, which may be its former name.
-
-    Otherwise they supply a default, which must not replace the stored value. A default may vary by itself.
-    """
-    without_alias = {key: item for key, item in stored.items() if key != alias}
-    runs = (without_alias, stored, without_alias)
-    before, with_alias, after = [_passed_on(validators, each).get(name, ...) for each in runs]
-    return bool(before == after != with_alias)
-
-
-def _passed_on(validators: list[Schema], stored: dict[str, Any]) -> dict[str, Any]:
-    """Return what an object's validators, given from the outermost inward, pass on to its fields."""
-    from pydantic_core import SchemaValidator, ValidationError, core_schema
-
-    passed_on: dict[str, Any] = {}
-
-    def record(data: dict[str, Any]) -> NoReturn:
-        passed_on.update(data)
-        raise ValueError("this trial run has no result")  # A `wrap` validator must not go on without one.
-
-    schema: Any = core_schema.no_info_plain_validator_function(record)
-    for validator in reversed(validators):
-        schema = {**validator, "schema": schema}
-    try:
-        with suppress(ValidationError):
-            SchemaValidator(schema).validate_json(json.dumps(stored))
-    except Exception:  # A validator has crashed. If it does so in the real validation too, that reports it.
-        return {}
-    return passed_on
+def _input_paths(name: str, field: Schema) -> list[list[Any]]:
+    """The paths under which pydantic looks for a field before it tries the name."""
+    alias = field.get("validation_alias") or name
+    path_or_choices = alias if isinstance(alias, list) else [alias]
+    return path_or_choices if isinstance(path_or_choices[0], list) else [path_or_choices]
 
 
 def _reads_keys(fields: dict[str, Schema], keys: dict[str, str]) -> bool:
     """Whether each field has a key of its own, and finds that key before any other field's."""
     for name, key in keys.items():
-        alias = fields[name].get("validation_alias") or name
-        path_or_choices = alias if isinstance(alias, list) else [alias]
-        paths = path_or_choices if isinstance(path_or_choices[0], list) else [path_or_choices]
+        paths = _input_paths(name, fields[name])
         found = next((path for path in [*paths, [name]] if path[0] in keys.values()), None)
         if found != [key]:
             return False

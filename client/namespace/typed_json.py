@@ -7,12 +7,15 @@ pydantic is optional, and is imported only when such a codec is created.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Hashable
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from shardkv.client.namespace.comparison import claims_equality, differences
 from shardkv.client.namespace.type_schema import TypeSchema
+from shardkv.client.namespace.unknown_fields import check_is_complete, on_partial_read
 from shardkv.wire.util.extras import install_advice
 
 if TYPE_CHECKING:
@@ -20,8 +23,10 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 V = TypeVar("V")
-# Earlier versions cannot read a field by its name if it has an alias.
-MIN_PYDANTIC = (2, 11)
+KeyPath = tuple[str, ...]  # The keys and indexes that lead to a part of a JSON document.
+# Earlier versions cannot report the fields that a model ignores.
+MIN_PYDANTIC = (2, 12)
+UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")  # The second is a dataclass's.
 
 
 class TypedJson(Generic[V]):
@@ -35,7 +40,18 @@ class TypedJson(Generic[V]):
 
     Fields are read by their aliases or names, and are written under their names. With the model's setting
     `serialize_by_alias`, they are written under their aliases, unless the type has an alias that it cannot read
-    back. If such an alias is a field's former name, convert it in a `before` validator of the same class.
+    back. A field that is stored under such an alias raises DecodeError if its class has a `before` or `wrap`
+    validator. Add the alias to `validation_alias` then, or remove it if the validator converts it.
+
+    A record may have fields that the type lacks, at any depth. It can be read, but these raise ValueError:
+
+    - Writing the model or dataclass that was read, under any key or as a job.
+    - Replacing the record, or `cas` or `expect` on it, with the clerk and the type that have read it. Batches,
+      `atomic()` and transactions that have not read the key raise until a `get` finds no such field. Once a
+      clerk has read 100,000 such records, they raise for all other keys too.
+    - Adding a job of the type, in a task or thread that holds such a job and has read its payload.
+
+    To keep unknown fields, give the model `extra="allow"`. To discard one, remove it in a `before` validator.
 
     A write raises TypeError for a value of another type, and ValueError for one that is invalid or would not
     read back equal in every field, whatever its `==` says. It then sends nothing. These values need a setting
@@ -65,6 +81,7 @@ class TypedJson(Generic[V]):
         from pydantic import TypeAdapter
 
         self._adapter: TypeAdapter[V] = TypeAdapter(value_type)
+        self._type = value_type
         self._type_name = value_type.__name__ if isinstance(value_type, type) else repr(value_type)
 
     def __repr__(self) -> str:
@@ -72,6 +89,7 @@ class TypedJson(Generic[V]):
 
     def encode(self, value: V, /) -> bytes:
         """Return the JSON of a value. Raises TypeError or ValueError."""
+        check_is_complete(value)
         try:
             return self._encode_without_loss(value)
         except ValueError as error:
@@ -84,18 +102,84 @@ class TypedJson(Generic[V]):
 
     def decode(self, data: bytes, /) -> V:
         """Validate stored JSON, and return its value."""
-        with_names = data if self._schema.reads_aliases else self._schema.add_names(data)
-        if with_names is not data:
-            # In a union, a key that looks like an alias may belong to another member. So if the unchanged JSON
-            # gives a value that has this very JSON, that is the value which was written.
-            with suppress(ValueError):
-                value = self._validate(data)
-                if any(self._dump(value, by_alias) == data for by_alias in self._spellings):
-                    return value
-        return self._validate(with_names)
+        value, validated = self._read(data)
+        if (field := self._unknown_field(validated, value)) is not None:
+            on_partial_read(value, field)
+        return value
 
-    def _validate(self, data: bytes) -> V:
-        return self._adapter.validate_json(data, by_alias=True, by_name=True)
+    def _read(self, data: bytes) -> tuple[V, bytes]:
+        """Return the value, and the JSON that was validated."""
+        if self._schema.reads_aliases:
+            return self._validate(data), data
+        try:
+            with_names = self._schema.with_names(data)
+        except ValueError:
+            if written := self._as_written(data):
+                return written
+            raise
+        if with_names is not data and (written := self._as_written(data)):
+            return written
+        return self._validate(with_names), with_names
+
+    def _as_written(self, data: bytes) -> tuple[V, bytes] | None:
+        """In a union, a key that looks like an alias may belong to another member. So if the unchanged JSON
+        gives a value that has this very JSON, that is the value which was written.
+        """
+        with suppress(ValueError):
+            value = self._validate(data)
+            if any(self._dump(value, by_alias) == data for by_alias in self._spellings):
+                return value, data
+        return None
+
+    def _validate(self, data: bytes, extra: Literal["forbid"] | None = None) -> V:
+        return self._adapter.validate_json(data, by_alias=True, by_name=True, extra=extra)
+
+    def _unknown_field(self, data: bytes, value: V) -> str | None:
+        """Return the name of a field that `data` has, but that its `value` has dropped."""
+        schema = self._schema
+        if not schema.may_drop_fields or schema.is_lazy:
+            return None
+        rewritten = self._rewrite(value)
+        if rewritten == data:
+            return None
+        stored, kept = _key_paths(data), _key_paths(rewritten)
+        missing = {path[-1] for path in stored - kept} - schema.computed_fields
+        if not missing:
+            return None
+        # A key is also missing if it is an alias, if a validator has converted it, or if a set has changed its
+        # order. Only pydantic knows which keys it has ignored.
+        ignored = self._ignored_keys(data, kept)
+        if ignored is None:
+            return min(missing)
+        if schema.keeps_extra_fields:  # It reports those too, but they are written back.
+            ignored &= (_key_counts(stored) - _key_counts(kept)).keys()
+        if schema.has_own_init:
+            ignored |= missing - schema.aliases
+        # A validator may have changed the spelling of an unknown key.
+        renamed = ignored - schema.computed_fields - _key_counts(kept).keys()
+        return min(ignored & missing or renamed, default=None)
+
+    def _ignored_keys(self, data: bytes, kept: set[KeyPath]) -> set[str] | None:
+        """Return the keys that fail a validation which forbids extra fields, or None if that shows nothing."""
+        from pydantic import ValidationError
+
+        try:
+            value = self._validate(data, extra="forbid")
+        except ValidationError as error:
+            unknown = [each["loc"][-1] for each in error.errors() if each["type"] in UNKNOWN_FIELD_ERRORS]
+            return set(map(str, unknown)) or None
+        except Exception:  # A validator has crashed on that error, but the record itself is valid.
+            return None
+        # With other keys, the value is another member of a union, or a validator's fallback.
+        return set() if _key_paths(self._rewrite(value)) == kept else None
+
+    def _rewrite(self, value: V) -> bytes:
+        """Return the JSON that a write would store. A type that is only read may have none."""
+        own, _ = self._spellings
+        try:
+            return self._dump(value, own)
+        except ValueError:
+            return b"null"
 
     def _dump(self, value: V, by_alias: bool | None) -> bytes:
         # pydantic also warns of harmless values, such as the default 0 of a Decimal, so a comparison decides.
@@ -124,7 +208,8 @@ class TypedJson(Generic[V]):
 
     def _encode_and_check(self, value: V, by_alias: bool | None) -> bytes:
         data = self._dump(value, by_alias)
-        path = self._find_loss(value, self.decode(data))
+        copy, _ = self._read(data)
+        path = self._find_loss(value, copy)
         if path is not None:
             raise ValueError(
                 f"{path} would not read back equal: check that it has exactly the declared type, and that no "
@@ -156,6 +241,39 @@ class TypedJson(Generic[V]):
         except ValueError:
             return False
         return True
+
+
+def kind_of(codec: object) -> Hashable:
+    """Return something that is equal for all codecs that read the same type."""
+    if isinstance(codec, TypedJson):
+        with suppress(TypeError):  # The metadata of `Annotated` need not be hashable.
+            hash(codec._type)
+            return (codec._type,)
+    return id(codec)
+
+
+def _key_paths(data: bytes) -> set[KeyPath]:
+    """Return the path of each key in a JSON document."""
+    from pydantic_core import from_json
+
+    paths = set[KeyPath]()
+    pending: list[tuple[KeyPath, Any]] = [((), from_json(data))]
+    while pending:
+        path, part = pending.pop()
+        if isinstance(part, dict):
+            items = [((*path, key), item) for key, item in part.items()]
+            paths.update(item_path for item_path, _ in items)
+            pending += items
+        elif isinstance(part, list):
+            pending += [((*path, str(index)), item) for index, item in enumerate(part)]
+        elif isinstance(part, str) and part.startswith(("{", "[")):
+            with suppress(ValueError):  # pydantic's type `Json` stores a record in a string.
+                pending.append((path, from_json(part)))
+    return paths
+
+
+def _key_counts(paths: set[KeyPath]) -> Counter[str]:
+    return Counter(path[-1] for path in paths)
 
 
 def _require_pydantic() -> None:

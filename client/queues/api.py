@@ -23,6 +23,7 @@ from shardkv.client.generics import ValueT
 from shardkv.client.keys import AsyncKeys
 from shardkv.client.namespace.codecs import BYTES, Codec
 from shardkv.client.namespace.translation import Translator, Writer, WriterView, writer_behind
+from shardkv.client.namespace.unknown_fields import partial_reads_of
 from shardkv.client.queues import claims, inventory
 from shardkv.client.queues.claims import ClaimWrites, JobClaim
 from shardkv.client.queues.clock import JobClock
@@ -101,7 +102,7 @@ class AsyncQueues(AsyncKeys):
         keys = QueueKeys(check_key(name, self._limits))
         check_key(keys.longest_key, self._limits)
         options = make_queue_options(ttl, max_attempts, max_duration)
-        return AsyncQueue(self, keys, options, Translator(b"", codec))
+        return AsyncQueue(self, keys, options, Translator(b"", codec, partial_reads_of(self)))
 
     # ---- Internal methods for queues
 
@@ -213,7 +214,7 @@ class AsyncQueue(Generic[ValueT]):
         """
         if self._translator.codec is BYTES and not isinstance(payload, str | bytes | bytearray | memoryview):
             raise TypeError("a payload must be bytes or str, unless the queue has a codec, as in `codec=JSON`")
-        data = check_payload(self._translator.encode(payload))
+        data = check_payload(self._translator.encode_job(payload))
         delay_seconds = check_duration("delay", delay)
         if expires is not None and check_duration("expires", expires) <= delay_seconds:
             raise ValueError(

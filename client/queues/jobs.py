@@ -33,7 +33,7 @@ class StoredJob(Generic[ValueT]):
 
         It is decoded on first use, so that a bad payload raises DecodeError for this job alone.
         """
-        return self._translator.decode(self._key, self._data)
+        return self._translator.decode_job(self._key, self._data, self if isinstance(self, Job) else None)
 
 
 class Job(StoredJob[ValueT]):

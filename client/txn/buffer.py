@@ -291,6 +291,11 @@ RANGE_SPLIT_KEYS = MAX_PART_KEYS // 4 - 1
 Pair = tuple[bytes, bytes]
 
 
+def values_read(tx: AsyncTransactionBase, key: bytes) -> list[bytes | None]:
+    """See `TransactionBuffer.values_read`."""
+    return tx._buffer.values_read(key)
+
+
 class TransactionBuffer:
     """What a transaction has read and written so far. It does no I/O.
 
@@ -320,6 +325,10 @@ class TransactionBuffer:
             return False
         writes = self._writes.get(key, ())
         return not any(kind == PUT_KEEP_TTL or _replaces(kind, argument) for kind, argument in writes)
+
+    def values_read(self, key: bytes) -> list[bytes | None]:
+        """Return what a lookup and a scan have found for `key` on the servers, if there were any."""
+        return [found[key] for found in (self._read, self._scanned) if key in found]
 
     def record_value(self, key: bytes, value: bytes | None) -> None:
         """Record that `key` has `value` on the servers."""

@@ -25,6 +25,7 @@ from shardkv import (
     TransactionConflict,
 )
 from shardkv.client.namespace.translation import Translator
+from shardkv.client.namespace.unknown_fields import PartialReads
 from tests.server.four_shards import against_one_group
 from tests.sim.world import World, in_world
 
@@ -343,8 +344,21 @@ async def test_a_watch_tells_a_json_null_from_a_deletion(world: World) -> None:
             assert [(each.value, each.is_deleted) for each in changes] == [(null, False), (None, True)]
 
 
+@pytest.mark.costly
+@in_world()
+async def test_a_watch_of_text_keys_reports_a_key_that_is_not_utf8_and_goes_on(world: World) -> None:
+    clerk = world.clerk()
+    await clerk.put(b"u/\x80", "1")
+    await clerk.put("u/é", "2")
+    with clerk.namespace("u/").watch() as text, clerk.namespace(b"u/").watch() as binary:
+        assert isinstance(await text.next(), Reset) and isinstance(await binary.next(), Reset)
+        with pytest.raises(DecodeError, match="give the namespace a `bytes` prefix"):
+            await text.next()
+        assert ((await text.next()).key, (await binary.next()).key) == ("é", b"\x80")
+
+
 def test_a_reset_that_ends_inside_a_character_covers_the_same_keys() -> None:
-    rng, translator = Random(1), Translator("u/", TEXT)
+    rng, translator = Random(1), Translator("u/", TEXT, PartialReads())
     keys = ["".join(rng.choices("aëÿ€語😀", k=3)) for _ in range(50)]
     for bound in {key.encode()[:size] for key in keys for size in range(1, 9)} | {b"\xc3\xc0", b"\xff"}:
         end = translator.event(Reset(b"u/", b"u/" + bound, None, 0)).end

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, NamedTuple
 from unittest.mock import Mock
-from uuid import uuid4
 
 import pydantic
 import pytest
@@ -153,7 +152,6 @@ def dollars_to_cents(data):
 class Priced(BaseModel):
     model_config = OUTPUT_ONLY
     cents: int = Field(500, serialization_alias="price")
-    made_on: int
 
 
 class ConvertsBefore(Priced):
@@ -163,93 +161,31 @@ class ConvertsBefore(Priced):
 class ConvertsAround(Priced):
     @model_validator(mode="wrap")
     @classmethod
-    def convert(cls, data, handler, info):
-        value = handler(dollars_to_cents(data))
-        assert value.cents > 0
-        return value
-
-
-class ConvertsInTwoSteps(Priced):
-    @model_validator(mode="before")
-    @classmethod
-    def second(cls, data):
-        return {**data, "cents": data["dimes"] * 10} if "dimes" in data else data
-
-    @model_validator(mode="before")
-    @classmethod
-    def first(cls, data):
-        return data if "cents" in data else {**data, "dimes": data["price"] * 10}
-
-
-class ConvertsWithADefault(Priced):
-    @model_validator(mode="before")
-    @classmethod
-    def convert(cls, data):
-        return {"cents": data.pop("price", 0) * 100, **data}
-
-
-class ConvertsAfterAFailure(Priced):
-    cents: int = Field(serialization_alias="price")
-
-    @model_validator(mode="wrap")
-    @classmethod
     def convert(cls, data, handler):
-        try:
-            return handler(data)
-        except pydantic.ValidationError:
-            return handler(dollars_to_cents(data))
+        return handler(dollars_to_cents(data))
 
 
-@pydantic.dataclasses.dataclass(config=OUTPUT_ONLY)
-class ConvertingDataclass:
-    made_on: int
-    cents: int = Field(0, serialization_alias="price")
-    convert = model_validator(mode="before")(dollars_to_cents)
-
-
-@both_clerks
 @pytest.mark.parametrize(
     "kind",
     [
         ConvertsBefore,
         ConvertsAround,
-        ConvertsInTwoSteps,
-        ConvertsWithADefault,
-        ConvertsAfterAFailure,
-        ConvertingDataclass,
-        Annotated[Priced, BeforeValidator(dollars_to_cents)],
+        Annotated[Priced, BeforeValidator(lambda data: {"cents": 100 * len(data), **data})],
     ],
 )
-def test_a_validator_converts_a_field_that_is_stored_under_its_former_name(run_scenario, kind):
-    @run_scenario
-    async def scenario(group, clerk):
-        order = create_model("Order", __config__=OUTPUT_ONLY, all_items=(list[kind], []))
-        orders = clerk.namespace("", codec=TypedJson(order))
-        await done(clerk.put("k", '{"allItems":[{"price":5,"madeOn":1},{"cents":7,"made_on":3}]}'))
-        for _ in "as it was stored", "as it is written today":
-            value = await done(orders.get("k"))
-            assert [(item.cents, item.made_on) for item in value.all_items] == [(500, 1), (7, 3)]
-            await done(orders.put("k", value))
+def test_an_output_only_alias_is_rejected_if_a_validator_might_convert_it(kind):
+    codec = TypedJson(list[kind])
+    with pytest.raises(ValueError, match="'cents' is stored as 'price'"):
+        codec.decode(b'[{"price":5}]')
+    assert codec.encode(codec.decode(b'[{"cents":7}]')) == b'[{"cents":7}]'
 
 
-def require_the_name(data):
-    if "made_on" not in data:
-        raise ValueError("made_on is missing")
-    return data
+def test_an_alias_that_is_another_fields_name_is_read_into_its_own_field():
+    class Shifted(BaseModel, serialize_by_alias=True):
+        a: int = Field(serialization_alias="b")
+        b: int = Field(serialization_alias="c")
 
-
-@pytest.mark.parametrize(
-    "validator",
-    [
-        dict.copy,
-        lambda data: {**data, "kind": "task"},
-        lambda data: {"made_on": TODAY, **data},
-        lambda data: {"made_on": uuid4().int, **data},
-        require_the_name,
-    ],
-)
-def test_an_alias_is_read_if_no_validator_converts_it(validator):
-    assert TypedJson(Annotated[Task, BeforeValidator(validator)]).decode(b'{"madeOn":1}') == OLD
+    assert TypedJson(Shifted).decode(b'{"b":1,"c":2}') == Shifted(a=1, b=2)
 
 
 def default_from_the_data(data):
@@ -269,6 +205,7 @@ def convert_with_info(data, info):
     ("validator", "declaration", "cents"),
     [
         (default_from_the_data, Field(0, alias="price"), 5),
+        (default_from_the_data, Field(0, serialization_alias="price", validation_alias="price"), 5),
         (convert_with_a_default, Field(0), 500),
         (convert_with_info, Field(0), 500),
     ],
@@ -276,7 +213,7 @@ def convert_with_info(data, info):
 def test_the_manuals_declarations_read_a_record_that_an_output_only_alias_confuses(
     validator, declaration, cents
 ):
-    """With `serialization_alias="price"`, the codec's trial runs misjudge each of these validators."""
+    """With `serialization_alias="price"`, the codec would reject the record."""
 
     class Offer(BaseModel, serialize_by_alias=True, validate_by_name=True):
         cents: int = declaration
@@ -298,15 +235,10 @@ def test_a_validator_that_accepts_the_alias_and_the_name_reads_records_with_eith
     assert [TypedJson(Offer).decode(record).cents for record in records] == [5, 5, 1]
 
 
-def test_a_wrap_validator_gets_only_real_results():
-    results = []
-
-    def register(data, handler):
-        results.append(handler(data))
-        return results[-1]
-
-    assert TypedJson(Annotated[Task, pydantic.WrapValidator(register)]).decode(b'{"madeOn":1}') == OLD
-    assert {type(result) for result in results} == {Task}
+def test_a_validator_runs_once_for_a_record_that_lacks_a_field():
+    validator = Mock(side_effect=lambda data: data)
+    codec = TypedJson(Annotated[Task, BeforeValidator(lambda data: validator(data))])
+    assert codec.decode(b'{"made_on": 1}') == OLD and validator.call_count == 1
 
 
 def test_a_codec_may_be_created_before_its_type_is_complete():

@@ -373,7 +373,7 @@ def test_every_read_returns_the_type_or_names_the_key_that_does_not_fit(shardkv_
 
 
 def test_a_missing_or_old_pydantic_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pydantic, "VERSION", "2.11.0")
+    monkeypatch.setattr(pydantic, "VERSION", "2.12.0")
     TypedJson(Item)
     monkeypatch.setattr(pydantic, "VERSION", "2.10.6")
     with pytest.raises(ImportError, match=r"newer pydantic than 2\.10\.6: .*\[pydantic\]"):
