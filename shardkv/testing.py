@@ -9,10 +9,7 @@ one of them begins without keys, and `from_env()` finds the cluster while it run
 `ThrowawayCluster` as a context manager.
 
 A clerk from an earlier `from_env()`, such as one at module level, still uses the cluster that your shell names.
-If that is another cluster, each test that uses the fixtures gets a warning. Set this pytest option, so that the
-test fails before it can write there:
-
-    shardkv_fail_on_other_cluster = true
+If that is another cluster, each test that uses the fixtures fails before it can write there.
 
 Keys are not deleted between tests if the cluster has TLS or a group is down. To share data between tests, write
 it in a class, module or session fixture that takes `shardkv_cluster`. The data stays while that fixture is
@@ -45,7 +42,6 @@ import subprocess
 import sys
 import tempfile
 import time
-import warnings
 from base64 import b64decode
 from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
@@ -370,7 +366,6 @@ except ModuleNotFoundError:  # The context manager works without pytest.
     pass
 else:
     ISOLATE_OVERRIDES = "shardkv_isolate_overrides"
-    FAIL_ON_OTHER_CLUSTER = "shardkv_fail_on_other_cluster"
 
     def _cluster_definitions(item: pytest.Item) -> Sequence[pytest.FixtureDef[object]]:
         """The definitions of `shardkv_cluster` that a test uses. The last one overrides the others."""
@@ -541,22 +536,16 @@ else:
             return []
 
     class _OtherClusterGuard:
-        """A pytest plugin that reports if `from_env` has named a cluster that is not a test cluster.
+        """A pytest plugin that fails a test if `from_env` has named a cluster that is not a test cluster.
 
         Changing the environment cannot redirect a clerk that exists already, so a test would write there.
         """
 
         def __init__(self) -> None:
-            self._must_fail = False
             self._running: dict[object, list[str]] = {}  # The controllers, by the definition of their fixture.
-            self._has_warned = False  # Whether the current test has had its warning.
-
-        def pytest_configure(self, config: pytest.Config) -> None:
-            with suppress(ValueError):  # A conftest.py may import only some hooks, and so lack the option.
-                self._must_fail = config.getini(FAIL_ON_OTHER_CLUSTER)
 
         def check(self, controllers: list[str] | None) -> None:
-            """Warn or fail. `controllers` are those of the test's cluster, or None if it has yet to start."""
+            """Fail the test. `controllers` are those of the test's cluster, or None if it has yet to start."""
             from shardkv.client.endpoint import clusters_from_env
 
             others = [",".join(each) for each in set(clusters_from_env) if _test_addresses.isdisjoint(each)]
@@ -569,18 +558,10 @@ else:
                 "module that calls it, only inside tests and fixtures that use shardkv's fixtures. If you want "
                 "both clusters, give that clerk explicit addresses"
             )
-            if self._must_fail:
-                pytest.fail(message, pytrace=False)
-            if controllers and not self._has_warned:
-                self._has_warned = True
-                advice = (
-                    f"To fail before a test can write, set the pytest option {FAIL_ON_OTHER_CLUSTER} = true"
-                )
-                warnings.warn(pytest.PytestWarning(f"{message}. {advice}"), stacklevel=1)
+            pytest.fail(message, pytrace=False)
 
         def pytest_runtest_setup(self, item: pytest.Item) -> None:
             """This runs after pytest has evaluated the skip marks, and before it sets up any fixture."""
-            self._has_warned = False
             if definitions := _cluster_definitions(item):
                 self.check(self._running.get(definitions[-1]))
 
@@ -600,7 +581,7 @@ else:
                 return
             try:
                 self.check(next(reversed(self._running.values()), None))
-            except (pytest.fail.Exception, pytest.PytestWarning) as error:  # A filter may raise the warning.
+            except pytest.fail.Exception as error:
                 outcome.force_exception(error)
 
     _isolation = _TestIsolation()
@@ -609,8 +590,6 @@ else:
     def pytest_addoption(parser: pytest.Parser) -> None:
         text = "Delete keys and unset credentials before each test even if `shardkv_cluster` is overridden."
         parser.addini(ISOLATE_OVERRIDES, text, type="bool", default=False)
-        text = "Fail each test that uses shardkv's fixtures if an earlier from_env() has named another cluster."
-        parser.addini(FAIL_ON_OTHER_CLUSTER, text, type="bool", default=False)
 
     def pytest_configure(config: pytest.Config) -> None:
         if not config.pluginmanager.is_registered(_isolation):  # A conftest.py may import this hook too.

@@ -107,7 +107,7 @@ def _no_known_names():
 
 @pytest.fixture(autouse=True)
 def _no_clusters_from_env():
-    """Forget the clusters that a test has given to `from_env`, or the fixtures of later tests would warn."""
+    """Forget the clusters that a test has given to `from_env`, or the fixtures of later tests would fail."""
     yield
     if (endpoint := sys.modules.get("shardkv.client.endpoint")) is not None:
         endpoint.clusters_from_env.clear()

@@ -1,20 +1,16 @@
-"""The pytest fixtures warn or fail if an earlier `from_env()` has named another cluster."""
+"""The pytest fixtures fail a test if an earlier `from_env()` has named another cluster."""
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from shardkv import AsyncShardClerk, ShardClerk
 from shardkv.client.endpoint import clusters_from_env
 
-ROOT = Path(__file__).parents[2]
-SETTING = "shardkv_fail_on_other_cluster = true"
 NAMED = "an earlier from_env() has named the cluster"
 
 APPLICATION = """
@@ -91,17 +87,6 @@ def test_without_the_fixtures(): clerks.append(AsyncShardClerk.from_env())
 def test_after(dependent): pass
 def test_a_dynamic_request(request): request.getfixturevalue("dependent")
 """
-CHANGING_CLUSTERS = """
-import types
-import pytest
-import users
-
-@pytest.fixture(params=["first:1", "second:1"])
-def shardkv_cluster(request):
-    return types.SimpleNamespace(controllers=[request.param])
-
-def test_it(shardkv_cluster): pass
-"""
 CAREFUL_TESTS = """
 import os
 import pytest
@@ -158,10 +143,10 @@ def real(shardkv_clerk):
 
 @pytest.fixture
 def run_pytest(real, tmp_path):
-    def run(tests: str, setting: str, *options: str) -> str:
+    def run(tests: str, *options: str) -> str:
         (tmp_path / "users.py").write_text(APPLICATION)
         (tmp_path / "test_theirs.py").write_text(tests)
-        (tmp_path / "pytest.ini").write_text(f"[pytest]\n{setting}")
+        (tmp_path / "pytest.ini").write_text("[pytest]")
         done = subprocess.run(
             [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "shardkv.testing", *options],
             cwd=tmp_path,
@@ -177,37 +162,19 @@ def run_pytest(real, tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.versions
-@pytest.mark.parametrize("options", [(), ("-p", "xdist.plugin", "-n", "1")], ids=["plain", "xdist"])
-def test_by_default_each_test_gets_a_warning_that_names_both_clusters(run_pytest, options) -> None:
-    output = run_pytest(CARELESS_TESTS, "", *options)
-    assert "7 passed, 1 skipped, 6 warnings" in output, output
-    other = os.environ["SHARDKV_CONTROLLERS"]
-    own = re.search(rf"{re.escape(NAMED)} {other}, but the test cluster is (127\.0\.0\.1:\d+)\. ", output)[1]
-    assert own != other and "only inside tests" in output and SETTING in output
-
-
-@pytest.mark.processes
-def test_the_warning_names_the_cluster_of_the_current_test(run_pytest) -> None:
-    output = run_pytest(CHANGING_CLUSTERS, "")
-    assert re.findall(r"the test cluster is (\w+)", output) == ["first", "second"], output
-
-
-@pytest.mark.processes
-@pytest.mark.versions
 @pytest.mark.parametrize(
-    ("tests", "setting", "options", "summary"),
+    ("tests", "options", "summary"),
     [
-        (CARELESS_TESTS, SETTING, (), "1 failed, 1 passed, 1 skipped, 5 errors"),
-        (CARELESS_TESTS, SETTING, ("-p", "xdist.plugin", "-n", "2"), "1 failed, 1 passed, 1 skipped, 5 errors"),
-        (AFTER_A_FIXTURE, SETTING, (), "\n2 errors"),
-        (AFTER_A_FIXTURE, "filterwarnings = error", (), "\n2 errors"),
-        (AFTER_A_TEST, SETTING, (), "1 failed, 2 passed, 1 error"),
-        (DYNAMIC_TESTS, SETTING, (), "\n2 failed"),
+        (CARELESS_TESTS, (), "1 failed, 1 passed, 1 skipped, 5 errors"),
+        (CARELESS_TESTS, ("-p", "xdist.plugin", "-n", "2"), "1 failed, 1 passed, 1 skipped, 5 errors"),
+        (AFTER_A_FIXTURE, (), "\n2 errors"),
+        (AFTER_A_TEST, (), "1 failed, 2 passed, 1 error"),
+        (DYNAMIC_TESTS, (), "\n2 failed"),
     ],
-    ids=["import", "xdist", "fixture", "warnings as errors", "test", "dynamic"],
+    ids=["import", "xdist", "fixture", "test", "dynamic"],
 )
-def test_with_the_setting_each_test_fails_before_it_writes(run_pytest, real, tests, setting, options, summary):
-    output = run_pytest(tests, setting, *options)
+def test_each_test_fails_before_it_writes(run_pytest, real, tests, options, summary):
+    output = run_pytest(tests, *options)
     assert summary in output and f"{NAMED} {os.environ['SHARDKV_CONTROLLERS']}," in output, output
     assert "Pluggy" not in output
     assert real.get("user/ada") == b"real"
@@ -215,8 +182,8 @@ def test_with_the_setting_each_test_fails_before_it_writes(run_pytest, real, tes
 
 @pytest.mark.processes
 @pytest.mark.versions
-def test_explicit_addresses_and_test_clusters_pass_with_the_setting(run_pytest, real) -> None:
-    output = run_pytest(CAREFUL_TESTS, SETTING)
+def test_explicit_addresses_and_test_clusters_pass(run_pytest, real) -> None:
+    output = run_pytest(CAREFUL_TESTS)
     assert "8 passed in" in output, output
     assert real.get("user/ada") == b"real"
 
@@ -227,14 +194,3 @@ def test_without_the_variable_there_is_no_default_cluster_to_write_to(kind, monk
     with pytest.raises(ValueError, match="SHARDKV_CONTROLLERS is not set"):
         kind.from_env()
     assert not clusters_from_env
-
-
-def test_every_page_and_example_that_uses_the_fixtures_has_the_setting() -> None:
-    files = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "shardkv/testing.py"]
-    files += [*ROOT.glob("examples/**/*.py"), *ROOT.glob("examples/*.md")]
-    uses_fixture = re.compile(
-        r"(def \w+|usefixtures|getfixturevalue)\([^)]*\bshardkv_(cluster|(async_)?clerk)\b"
-    )
-    using = [file for file in files if uses_fixture.search(file.read_text())]
-    assert ROOT / "docs/client.md" in using
-    assert [file for file in using if SETTING not in file.read_text()] == []
