@@ -139,8 +139,8 @@ def _rename(
 
 def _input_paths(name: str, field: Schema) -> list[list[Any]]:
     """The paths under which pydantic looks for a field before it tries the name."""
-    alias = field.get("validation_alias") or name
-    path_or_choices = alias if isinstance(alias, list) else [alias]
+    alias: Any = field.get("validation_alias") or name
+    path_or_choices: list[Any] = alias if isinstance(alias, list) else [alias]
     return path_or_choices if isinstance(path_or_choices[0], list) else [path_or_choices]
 
 

@@ -8,6 +8,7 @@ contain keys. Prefixes and the names of queues and locks are keys too, so `db.na
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -20,8 +21,8 @@ from opentelemetry import context
 from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, StatusCode, Tracer, set_span_in_context
 
-from shardkv.client import AsyncLock, Lock, LockLost, Mirror
-from shardkv.client.coordination.holders import Acquisition
+from shardkv.client import AsyncLock, Lock, LockLost, Mirror, ShardKVError
+from shardkv.client.coordination.holders import Acquisition, Release
 from shardkv.client.endpoint import ClerkBase
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.loggers import logger_of
@@ -249,8 +250,12 @@ class AcquireCall(LockCall):
         super().on_result(result is not None)
 
     def _undo(self) -> None:
-        if self._holder is not None:
-            self._instance._abandon(self._holder)
+        lock, holder = self._instance, self._holder
+        if holder is None:
+            return
+        with suppress(ShardKVError):  # The caller must get the interruption.
+            # `release` might choose another slot of a semaphore.
+            lock._release(holder.keep_alive, lambda: Release(lock._holders.remove(holder)), None)
 
 
 class ReleaseCall(LockCall):

@@ -60,7 +60,7 @@ def _of_the_snapshot(clerk, ranges, timeout, **keywords) -> float:
     return _given_or_default(clerk, timeout=timeout)
 
 
-def _of_the_lock(_, request, frame, is_block) -> float:
+def _of_the_lock(_, request, **keywords) -> float:
     """An attempt that begins within the wait may queue, read and acquire. Each request has the timeout."""
     return inf if request.wait is None else request.wait + 3 * request.timeout
 
