@@ -7,6 +7,7 @@ pydantic is optional, and is imported only when such a codec is created.
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Hashable
 from contextlib import suppress
@@ -254,10 +255,8 @@ def kind_of(codec: object) -> Hashable:
 
 def _key_paths(data: bytes) -> set[KeyPath]:
     """Return the path of each key in a JSON document."""
-    from pydantic_core import from_json
-
     paths = set[KeyPath]()
-    pending: list[tuple[KeyPath, Any]] = [((), from_json(data))]
+    pending: list[tuple[KeyPath, Any]] = [((), json.loads(data))]
     while pending:
         path, part = pending.pop()
         if isinstance(part, dict):
@@ -267,8 +266,8 @@ def _key_paths(data: bytes) -> set[KeyPath]:
         elif isinstance(part, list):
             pending += [((*path, str(index)), item) for index, item in enumerate(part)]
         elif isinstance(part, str) and part.startswith(("{", "[")):
-            with suppress(ValueError):  # pydantic's type `Json` stores a record in a string.
-                pending.append((path, from_json(part)))
+            with suppress(ValueError, RecursionError):  # pydantic's type `Json` stores a record in a string.
+                pending.append((path, json.loads(part)))
     return paths
 
 

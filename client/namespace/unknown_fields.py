@@ -62,7 +62,7 @@ def check_is_complete(value: object) -> None:
         for record in _outermost_records(value):
             if partial := _partial_records.get(id(record)):
                 _, field = partial
-                raise unknown_field_error(f"the JSON from which this {type(record).__name__} was read", field)
+                raise unknown_field_error("the JSON from which this value was read", field)
 
 
 def _outermost_records(value: object) -> Iterator[object]:
