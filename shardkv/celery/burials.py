@@ -150,7 +150,13 @@ class Burials:
         task_id = None if envelope is None else messages.task_id(envelope)
         if task_id is None or not internals.is_readable(backend):
             return False
-        meta = backend.get_task_meta(task_id, cache=False)
+        try:
+            meta = backend.get_task_meta(task_id, cache=False)
+        except OUTAGE_ERRORS:
+            raise
+        except Exception:  # One such task must not block the others.
+            log.exception("cannot read the state of task %s, which is therefore buried", task_id)
+            return False
         # A TaskBuried is from an earlier burial, or from this one if a worker has died while it was burying.
         if meta["status"] not in states.READY_STATES or isinstance(meta["result"], TaskBuried):
             return False

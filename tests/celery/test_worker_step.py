@@ -291,6 +291,14 @@ def test_the_task_of_a_lost_worker_fails_once_and_can_be_put_back(
         queue.put_back(job)
 
 
+def test_a_task_whose_state_cannot_be_read_is_buried(app, consumer, check_after, fail):
+    result = app.tasks["add"].delay(1, 2)
+    SilentWorker(consumer)
+    fail(type(app.backend), "get_task_meta", ValueError("not JSON"))
+    check_after(0, TUNING.reconnect_seconds)
+    assert isinstance(result.result, TaskBuried) and stats(app).buried == 1
+
+
 @pytest.mark.parametrize("interruption", ["heartbeat", "outage"])
 def test_a_worker_has_time_to_reconnect(app, consumer, clerk, check_after, fail, interruption):
     result = app.tasks["add"].delay(1, 2)
