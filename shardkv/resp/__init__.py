@@ -22,7 +22,8 @@ Several commands may run together:
     read_window.py    bounds what a transaction of many commands reads
     read_budget.py    bounds the memory of concurrent reads
 
-`_deadlines.py` says how long a command may take, and `info.py` builds the reply to INFO.
+`_deadlines.py` says how long a command may take, `stopping.py` how the proxy stops without losing a reply, and
+`info.py` builds the reply to INFO.
 """
 
 from shardkv._former_paths import forward_former_paths

@@ -12,11 +12,7 @@ The commands that a client has sent before a clean close still run. A client tha
 given up waiting, and probably sends them again, so they get no further attempt after a conflict. A reset right
 after sending counts as a clean close: `close` causes one if a reply or a TLS session ticket is unread.
 
-A planned stop must not close a connection between a write and its reply, or in the middle of a pipeline: the
-client would send everything again. RESP does not mark the end of a pipeline, but a client that waits for a
-reply sends nothing. So the connection holds its replies back until the client is quiet, and closes with them.
-
-`_deadlines.py` says how long each command may take.
+`_deadlines.py` says how long each command may take, and `stopping.py` how a planned stop ends a connection.
 """
 
 from __future__ import annotations
@@ -24,7 +20,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Coroutine, Sequence
-from enum import IntEnum
 from itertools import chain
 from math import inf
 from typing import Any
@@ -45,6 +40,7 @@ from shardkv.resp.parser import Command, Parser, ProtocolError, is_watch
 from shardkv.resp.pipeline import MAX_STEPS, Outcome, Run
 from shardkv.resp.replies import CommandError, Reply, encode, error_reply
 from shardkv.resp.session import AFTER_MULTI, Session, SessionHost
+from shardkv.resp.stopping import INTERRUPTED, QUIET_SECONDS, STOPPING, ReplyHold, Stage
 from shardkv.resp.work import MultiKeyWork, Step, TransactionalWork, value_or_nil
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.util.platform import enable_keepalive
@@ -71,24 +67,9 @@ FAILED_WATCH_SECONDS = 0.5
 # This too leaves time for one retransmission.
 GIVE_UP_SECONDS = 0.25
 KEEPALIVE_SECONDS = 120  # Load balancers drop a silent connection after as little as four minutes.
-# During a stop, a client that has sent nothing for this long has ended its pipeline. One retransmission fits.
-QUIET_SECONDS = 0.25
-# A client that many callers share may never be quiet, so replies are held back only up to this age and size.
-MAX_HOLD_SECONDS, MAX_HELD_BYTES = 2 * QUIET_SECONDS, 64 << 10
-INTERRUPTED = "the proxy has stopped before the cluster replied"
-STOPPING = "UNAVAILABLE nothing was done: the proxy is stopping"
 # These words of an HTTP request abort the connection. Otherwise a web page could make a browser send commands
 # to a proxy on the browser's machine.
 HTTP_WORDS = (b"POST", b"HOST:")
-
-
-class Stage(IntEnum):
-    """The stages of a planned stop, in order. `proxy.py` has their times."""
-
-    SERVING = 0
-    DRAINING = 1  # Commands run as usual, but their replies are held back.
-    REJECTING = 2  # No command begins. Those that wait get errors once the client is quiet.
-    INTERRUPTING = 3  # The commands in flight get the error that their outcome is unknown.
 
 
 class Connection(asyncio.Protocol):
@@ -128,7 +109,7 @@ class Connection(asyncio.Protocol):
         self._must_finish = False  # Whether the received commands run even without a transport.
         self._is_transport_lost = False
         self._stage = Stage.SERVING
-        self._held_since = 0.0  # When the replies that a stop holds back were last sent.
+        self._hold = ReplyHold(0.0)
 
     # ---- Transport callbacks
 
@@ -209,7 +190,7 @@ class Connection(asyncio.Protocol):
     def stop(self, stage: Stage) -> None:
         """Work towards closing the connection. The proxy calls this repeatedly, because it depends on times."""
         if self._stage is Stage.SERVING:
-            self._held_since = self._loop.time()
+            self._hold = ReplyHold(self._loop.time())
         self._stage = stage
         if stage is Stage.INTERRUPTING:
             self._interrupt()
@@ -225,14 +206,10 @@ class Connection(asyncio.Protocol):
         return self._has_pipeline_ended() and self._is_reading and self._is_quiet()
 
     def _count_releasable(self) -> int:
-        """How many of the first replies may be sent during a stop. The client keeps waiting for the last."""
-        now = self._loop.time()
+        """How many of the first replies may be sent during a stop."""
         if self._stage >= Stage.REJECTING or (self._is_idle() and self._is_finished()):
             return len(self._replies)
-        if now - self._held_since < MAX_HOLD_SECONDS and sum(map(len, self._replies)) < MAX_HELD_BYTES:
-            return 0
-        self._held_since = now
-        return len(self._replies) - 1
+        return self._hold.count_releasable(self._replies, self._loop.time())
 
     def _interrupt(self) -> None:
         if self._step is not None:
@@ -448,8 +425,8 @@ class Connection(asyncio.Protocol):
         session, count = self._session, taken_count + len(self._commands)
         if count < MIN_UNITS or min(count, MAX_COMMANDS) <= MIN_GAIN * plain_count or session.clerk is None:
             return False
-        # Behind a timeout, each command has a deadline of its own.
-        if self._mixed.paused_commands > 0 or self._backlog.timeouts or session.watched.states:
+        # Behind a timeout, each command has its own deadline. After WATCH, the next EXEC has conditions.
+        if self._mixed.paused_commands > 0 or self._backlog.timeouts or session.watched.keys:
             return False
         taken = self._taken[len(self._taken) - taken_count :]
         units = self._mixed.plan(session.clerk, chain(taken, self._commands), plain_count)

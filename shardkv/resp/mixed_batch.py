@@ -42,6 +42,7 @@ MIN_UNITS_FOR_TURN, ATTEMPTS_WITH_TURNS = 64, 4
 PAUSE_COMMANDS = 256
 # That also follows a batch that has read this much per unit. Plain commands such as DEL read no values.
 LARGE_READ_BYTES = 64 << 10
+ECHOES = frozenset((b"PING", b"ECHO"))  # Unlike other commands of the session, these do not end a batch.
 NOT_VALIDATED = "UNAVAILABLE nothing was done: the outcome of other commands in this pipeline is unknown"
 
 
@@ -94,8 +95,10 @@ class MixedBatches:
                 for queued in span[1:-1]:
                     queue.add(queued, session.prefix)
                 work: TransactionalWork | RangeWork = queue.as_work(session.version)
-            elif len(command) <= 2 and command[0].upper() == b"PING":
-                work = constant_reply(command[1] if len(command) > 1 else PONG)
+            elif len(command) == 2 and command[0].upper() in ECHOES:
+                work = constant_reply(command[1])
+            elif len(command) == 1 and command[0].upper() == b"PING":
+                work = constant_reply(PONG)
             else:
                 work = work_of(command, session.prefix)
         except (CommandError, ShardKVError):
@@ -155,7 +158,7 @@ def _spans(commands: Iterable[Command]) -> Iterator[list[Command]]:
     transaction: list[Command] = []
     for command in commands:  # Hot path: runs per command.
         name = command[0].upper()
-        if not transaction and (name in COMMANDS or name == b"PING"):
+        if not transaction and (name in COMMANDS or name in ECHOES):
             yield [command]
         elif not transaction and name == b"MULTI" and len(command) == 1:
             transaction = [command]

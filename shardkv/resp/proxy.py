@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from itertools import count
 from weakref import WeakSet
@@ -12,8 +11,9 @@ from shardkv.proxy.server import Proxy
 from shardkv.resp import PREFIX
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix
-from shardkv.resp.connection import Connection, Stage
+from shardkv.resp.connection import Connection
 from shardkv.resp.info import Statistics
+from shardkv.resp.stopping import drain
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
@@ -25,9 +25,6 @@ log = logger_of(__name__)
 
 # The idle timeout is long, because clients keep unused connections, and treat it as an error if one is closed.
 IDLE_SECONDS = 7 * 86_400.0
-# The stages of a planned stop, each with the seconds after which it ends. Supervisors kill after ten seconds.
-STOP_STAGES = ((Stage.DRAINING, 6.0), (Stage.REJECTING, 7.5), (Stage.INTERRUPTING, 8.0))
-STOP_POLL_SECONDS = 0.02
 
 
 class RedisProxy(Proxy[ProxyClerk]):
@@ -76,17 +73,9 @@ class RedisProxy(Proxy[ProxyClerk]):
 
     async def close(self) -> None:
         """Reply to the commands that have arrived, and then close. Clients resend those without a reply."""
-        began_at = self._loop.time()
         self.monitoring.is_stopping = True
         self._acceptor.stop_accepting()
-        for stage, seconds in STOP_STAGES:
-            while self._loop.time() - began_at < seconds:
-                connections = [each for each in self._connections if each.is_open]
-                if not connections:
-                    break
-                for connection in connections:
-                    connection.stop(stage)
-                await asyncio.sleep(STOP_POLL_SECONDS)
+        await drain(self._connections)
         for connection in list(self._connections):
             connection.abort()  # If it only lost its transport, it would go on with its commands.
         await super().close()

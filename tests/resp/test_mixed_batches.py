@@ -28,10 +28,13 @@ in_two_groups = in_world(shards=1, controllers=1, replicas=1)
 # Each mix has its commands for one key, and their replies in the key's first round.
 MIXES = {
     "rate limit": lambda key: ([["INCR", key], ["EXPIRE", key, 3600, "NX"]], [1, 1]),
-    "writes": lambda key: ([["INCR", key], ["APPEND", key, "0"], ["DEL", key, "none"]], [1, 2, 1]),
+    "writes": lambda key: (
+        [["INCR", key], ["APPEND", key, "0"], ["DEL", key, "none"], ["ECHO", 1]],
+        [1, 2, 1, b"1"],
+    ),
     "reads": lambda key: ([["TTL", key], ["MGET", key, "a"], ["PING"]], [-2, [None, b"0"], "+PONG"]),
     "cache": lambda key: ([["GET", key], ["SET", key, 1, "EX", 9], ["TTL", key]], [None, "+OK", 9]),
-    "taken lock": lambda key: ([["SETNX", key, 1], ["SETNX", key, 2]], [1, 0]),
+    "taken lock": lambda key: ([["SETNX", key, 1], ["SETNX", key, 2], ["ECHO", 1]], [1, 0, b"1"]),
     "transactions": lambda key: (multi(["INCR", key], ["GET", key]), ["+OK", "+QUEUED", "+QUEUED", [1, b"1"]]),
 }
 
@@ -66,6 +69,21 @@ async def test_an_error_undoes_only_its_own_command_or_transaction(world):
     replies = await client.pipeline([["SET", "b", "text"], *[*failing, ["INCR", "a"]] * 3])
     kinds = ["-ERR", "-ERR", "OK", "OK", "OK", "-EXECABORT", "OK"]
     assert list(map(kind_of, replies[1:])) == kinds * 3 and replies[7::7] == [1, 2, 3] and len(commits) == 1
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_watch_protects_the_first_transaction_of_a_long_pipeline_and_no_other(is_changed):
+    @in_two_groups
+    async def scenario(world):
+        proxy, client = await connect(world)
+        await client("WATCH", "h")
+        if is_changed:
+            await proxy.connect()("SET", "h", 1)
+        replies = await client.pipeline([*[["GET", "a"], ["INCR", "b"]] * 5, *multi(["INCR", "a"]) * 10])
+        counts = [[number] for number in range(1, 11)]
+        assert replies[12::3] == (["*-1", *counts[:-1]] if is_changed else counts)
+
+    scenario()
 
 
 @in_two_groups

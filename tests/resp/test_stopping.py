@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from shardkv.process.child import STOP_SECONDS
-from shardkv.resp.connection import QUIET_SECONDS, STOPPING
 from shardkv.resp.proxy import RedisProxy
+from shardkv.resp.stopping import QUIET_SECONDS, STOPPING
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import kind_of, multi, now, slow_down
 from tests.sim.environment.network import SimDialer
