@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Hashable
 from contextlib import suppress
 from functools import cached_property
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from shardkv.client.namespace.comparison import claims_equality, differences
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 V = TypeVar("V")
-KeyPath = tuple[str, ...]  # The keys and indexes that lead to a part of a JSON document.
 # Earlier versions cannot report the fields that a model ignores.
 MIN_PYDANTIC = (2, 12)
 UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")  # The second is a dataclass's.
@@ -143,8 +143,8 @@ class TypedJson(Generic[V]):
         rewritten = self._rewrite(value)
         if rewritten == data:
             return None
-        stored, kept = _key_paths(data), _key_paths(rewritten)
-        missing = {path[-1] for path in stored - kept} - schema.computed_fields
+        stored, kept = json.loads(data), json.loads(rewritten)
+        missing = _missing_keys(stored, kept).keys() - schema.computed_fields
         if not missing:
             return None
         # A key is also missing if it is an alias, if a validator has converted it, or if a set has changed its
@@ -152,15 +152,16 @@ class TypedJson(Generic[V]):
         ignored = self._ignored_keys(data, kept)
         if ignored is None:
             return min(missing)
+        stored_keys, kept_keys = _missing_keys(stored, None), _missing_keys(kept, None)
         if schema.keeps_extra_fields:  # It reports those too, but they are written back.
-            ignored &= (_key_counts(stored) - _key_counts(kept)).keys()
+            ignored &= (stored_keys - kept_keys).keys()
         if schema.has_own_init:
             ignored |= missing - schema.aliases
         # A validator may have changed the spelling of an unknown key.
-        renamed = ignored - schema.computed_fields - _key_counts(kept).keys()
+        renamed = ignored - schema.computed_fields - kept_keys.keys()
         return min(ignored & missing or renamed, default=None)
 
-    def _ignored_keys(self, data: bytes, kept: set[KeyPath]) -> set[str] | None:
+    def _ignored_keys(self, data: bytes, kept: Any) -> set[str] | None:
         """Return the keys that fail a validation which forbids extra fields, or None if that shows nothing."""
         from pydantic import ValidationError
 
@@ -172,7 +173,8 @@ class TypedJson(Generic[V]):
         except Exception:  # A validator has crashed on that error, but the record itself is valid.
             return None
         # With other keys, the value is another member of a union, or a validator's fallback.
-        return set() if _key_paths(self._rewrite(value)) == kept else None
+        strict = json.loads(self._rewrite(value))
+        return None if _missing_keys(strict, kept) or _missing_keys(kept, strict) else set()
 
     def _rewrite(self, value: V) -> bytes:
         """Return the JSON that a write would store. A type that is only read may have none."""
@@ -253,26 +255,28 @@ def kind_of(codec: object) -> Hashable:
     return id(codec)
 
 
-def _key_paths(data: bytes) -> set[KeyPath]:
-    """Return the path of each key in a JSON document."""
-    paths = set[KeyPath]()
-    pending: list[tuple[KeyPath, Any]] = [((), json.loads(data))]
+def _missing_keys(document: Any, other: Any) -> Counter[str]:
+    """Count the keys of a JSON document that `other` lacks at the same place. With None, it lacks all."""
+    missing = Counter[str]()
+    pending = [(document, other)]
     while pending:
-        path, part = pending.pop()
+        part, counterpart = pending.pop()
+        if part == counterpart:
+            continue
         if isinstance(part, dict):
-            items = [((*path, key), item) for key, item in part.items()]
-            paths.update(item_path for item_path, _ in items)
-            pending += items
+            items = counterpart if isinstance(counterpart, dict) else {}
+            for key, item in part.items():
+                if key not in items:
+                    missing[key] += 1
+                pending.append((item, items.get(key)))
         elif isinstance(part, list):
-            pending += [((*path, str(index)), item) for index, item in enumerate(part)]
+            pending += zip_longest(part, counterpart[: len(part)] if isinstance(counterpart, list) else ())
         elif isinstance(part, str) and part.startswith(("{", "[")):
             with suppress(ValueError, RecursionError):  # pydantic's type `Json` stores a record in a string.
-                pending.append((path, json.loads(part)))
-    return paths
-
-
-def _key_counts(paths: set[KeyPath]) -> Counter[str]:
-    return Counter(path[-1] for path in paths)
+                pending.append(
+                    (json.loads(part), json.loads(counterpart) if isinstance(counterpart, str) else None)
+                )
+    return missing
 
 
 def _require_pydantic() -> None:
