@@ -58,7 +58,7 @@ SECTIONS = {
     },
     "Back up and recover": {
         "backup": Entry("backup:backup", "Back up the cluster to a directory or to S3."),
-        "restore": Entry("restore:restore", "Restore a backup into an empty cluster."),
+        "restore": Entry("restore:restore", "Restore the newest backed-up data into an empty cluster."),
         "recover": Entry("recover:recover", "Make the replica in each DATA the only voter of its group."),
         "upgrade": Entry("restore:upgrade", "Import the data of shardkv 0.1 into a new cluster."),
     },

@@ -94,6 +94,7 @@ admin quota remove --prefix a
 admin user add root --role admin
 admin user set root --role admin
 admin user token root
+admin user enable root
 admin user list
 admin revoke --list
 admin access enable
