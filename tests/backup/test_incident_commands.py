@@ -11,6 +11,8 @@ import pytest
 
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation.create import Backup
+from shardkv.backup.history.archive_check import ArchiveCheck
+from shardkv.backup.retention import catalog
 from shardkv.wire.util.text import format_time
 from tests.backup.in_memory import InMemory
 from tests.doubles import inline
@@ -114,6 +116,8 @@ def simulate(monkeypatch):
             operator = Operator(world, store)
             await operator.begin()
             await scenario(operator)
+            for manifest in await catalog.list_backups(store):  # No incident looks like a corrupt archive.
+                await ArchiveCheck(store).verify(manifest)
 
         in_cluster()
 
@@ -161,13 +165,16 @@ def test_without_a_time_no_command_uses_a_backup_that_the_archive_continues(simu
         assert await clerk.get("key") == b"old"
         assert await operator.restore("restore URL") == (1, []) and await clerk.get("key") == b"new"
 
-        for name in [name for name in operator.store.objects if name.endswith("/watermark")]:
-            operator.store.objects[name] = b"corrupt"
+        watermarks = {
+            name: data for name, data in operator.store.objects.items() if name.endswith("/watermark")
+        }
+        operator.store.objects |= dict.fromkeys(watermarks, b"corrupt")
         await clerk.delete("key")
         await operator.run("backup put-back URL", status=1)
         assert "--at latest" in (await operator.run("restore URL", status=1)).stderr
         await operator.restore("restore URL --at latest")
         assert await clerk.get("key") == b"old"
+        operator.store.objects |= watermarks
 
     simulate(scenario)
 
@@ -295,6 +302,25 @@ def test_the_recovery_of_a_group_that_was_idle_since_an_incident_is_a_second_one
         await operator.clerk.delete("!between")
         await operator.run("backup put-back URL --before-loss")
         assert await operator.clerk.count() == 4
+
+    simulate(scenario, groups=(1, 2, 3))
+
+
+@pytest.mark.parametrize("first", ["loss", "recovery"])
+@pytest.mark.parametrize("second", ["loss", "fork"])
+def test_before_loss_covers_an_incident_from_before_the_archivers_first_start(simulate, first, second):
+    async def scenario(operator):
+        survivor = Survivor(operator.world, 3) if first == "recovery" else None
+        await operator.clerk.put(operator.keys[3] + b"first", "value")
+        await operator.back_up()
+        await (survivor.recover(operator.now_ms()) if survivor else operator.lose(3))
+        await operator.work()
+        survivor = Survivor(operator.world, 2) if second == "fork" else None
+        await operator.clerk.put(operator.keys[2] + b"second", "value")
+        await operator.archive()
+        await (survivor.recover(operator.now_ms()) if survivor else operator.lose(2))
+        await operator.run("backup put-back URL --before-loss")
+        assert await operator.clerk.count() == 5
 
     simulate(scenario, groups=(1, 2, 3))
 

@@ -17,8 +17,8 @@ from shardkv.backup.restoring.restore_point import RestorePoint
 from shardkv.backup.stores.clusters import BackedUpCluster
 from shardkv.backup.stores.store import Store
 
-# The groups of one failure are recovered in turn. Those that have lost nothing share a pass within this time,
-# because each pass rebuilds all data.
+# Each pass rebuilds all data. So incidents within this time share one, unless the archive shows that the
+# earlier one has lost writes, and was repaired before the later one.
 MIN_SPACING_MS = 30_000
 
 
@@ -32,10 +32,11 @@ async def points_before(
     lossy = [each for each in incidents if not each.has_kept_all]
     recovered_ms = [each.after_ms for each in lossy if each.after_ms]
     times_ms = [end_ms]
-    while repaired := [each for each in lossy if each.before_ms < each.repaired_ms <= times_ms[-1]]:
+    while repaired := [each for each in lossy if _may_be_repaired(each, times_ms[-1])]:
         last = repaired[-1]
         frozen_ms = await last_freeze_ms(store, backup, last.before_ms, recovered_ms)
-        times_ms.append(last.before_ms if last.is_behind_backup else min(frozen_ms, last.repaired_ms - 1))
+        has_usable_freeze = frozen_ms < min(last.repaired_ms, times_ms[-1]) and not last.is_behind_backup
+        times_ms.append(frozen_ms if has_usable_freeze else last.before_ms)
     required_ms = set(times_ms)
     for kept_ms in [each.before_ms for each in reversed(incidents) if each.has_kept_all]:
         if not any(_covers(time_ms, kept_ms, incidents) for time_ms in times_ms):
@@ -44,6 +45,13 @@ async def points_before(
         RestorePoint(cluster, backup, at_ms, _failures_at(at_ms, lossy), is_optional=at_ms not in required_ms)
         for at_ms in sorted(times_ms, reverse=True)
     ]
+
+
+def _may_be_repaired(incident: DatedIncident, time_ms: int) -> bool:
+    """Whether the state at this time may already lack what the incident has lost."""
+    if not incident.incident.recovery and incident.removed_ms is None:  # No archiver has seen the removal.
+        return incident.before_ms + MIN_SPACING_MS <= time_ms
+    return incident.before_ms < incident.repaired_ms <= time_ms
 
 
 def _covers(pass_ms: int, kept_ms: int, incidents: Sequence[DatedIncident]) -> bool:
