@@ -4,9 +4,11 @@ A write reads and changes only the batch. Its result depends only on the previou
 leader's limits, which are all in the log. So all replicas and replays agree, even if they batch entries
 differently.
 
-Each frame has a work budget (`FRAME_BYTES`), to which the bytes that appends write and that range deletions
-read are charged. Once it is spent, the remaining operations are not applied, and the clerk resends them. A
-delete_range deletes one page of keys at a time, which also bounds the journal of a migrating shard.
+Each frame has a work budget (`FRAME_BYTES`), to which the bytes that appends and removals of TTLs write, and
+that range deletions read, are charged. Once it is spent, the remaining operations are not applied, and the
+clerk resends them.
+
+A delete_range deletes one page of keys at a time, which also bounds the journal of a migrating shard.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ No caller can change another's result, because a frame is merged only if all of 
 
 - It is well-formed, and admission control accepts all of its operations.
 - Its operations do not depend on the other sections of a frame (`small_frames.py`), and the appends of the
-  whole batch cannot spend the frame's work budget.
+  whole batch cannot spend the frame's work budget. Removing the TTLs of many large values can, but that only
+  makes the later callers retry.
 - Its times are close to the group's. A frame has only one issue time, by which its writes expire.
 
 Every other frame gets an entry of its own. The queue needs no scheduler and no limit: a batch takes all frames
