@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import csv
 import shutil
+import socket
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -22,6 +24,7 @@ KEY = "key:__rand_int__"  # `redis-benchmark` replaces the suffix with a random 
 COMMANDS = {"SET": ["SET", KEY, "v" * 256], "GET": ["GET", KEY]}
 DEPTHS = (1, 16)
 WARM_UP_REQUESTS = 3200
+MIXED_PAIRS = 20_000
 
 
 @contextmanager
@@ -74,6 +77,21 @@ def measure(port: int, connections: int, depth: int, command: list[str], request
     return float(next(csv.DictReader(output.splitlines()))["rps"])
 
 
+def measure_mixed(port: int) -> float:
+    """Commands per second of one pipeline of INCR and EXPIRE NX, whose keys alternate between the groups."""
+    numbers = [pair + pair % 2 * KEYS // 2 for pair in range(MIXED_PAIRS)]
+    keys = [b"key:%012d:hits" % number for number in numbers]
+    data = b"".join(b"INCR %b\r\nEXPIRE %b 3600 NX\r\n" % (key, key) for key in keys)
+    with socket.create_connection(("127.0.0.1", port), 60) as connection, connection.makefile("rb") as file:
+        began = time.monotonic()
+        connection.sendall(data)
+        replies = {file.readline() for _ in range(2 * MIXED_PAIRS)}
+        elapsed = time.monotonic() - began
+    if replies != {b":1\r\n"}:
+        raise SystemExit(f"the mixed pipeline has got unexpected replies: {replies}")
+    return 2 * MIXED_PAIRS / elapsed
+
+
 def main() -> None:
     parser = Command(__doc__)
     parser.add_argument("--connections", type=positive, default=50)
@@ -88,8 +106,10 @@ def main() -> None:
         "proxy, two groups": partial(proxy, 2),
         "`redis-server --appendfsync always`": partial(redis),
     }
+    mixed_rates = {}
     for name, start in systems.items():
         with start() as port:
+            mixed_rates[name] = measure_mixed(port)
             for depth in DEPTHS:
                 rates = []
                 for command in COMMANDS.values():
@@ -101,6 +121,9 @@ def main() -> None:
                     "|",
                     flush=True,
                 )
+    print("\n| | one pipeline of INCR and EXPIRE NX |\n| --- | --- |")
+    for name, rate in mixed_rates.items():
+        print(f"| {name} | {round(rate, -2):,.0f} |")
 
 
 if __name__ == "__main__":

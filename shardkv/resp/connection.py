@@ -108,7 +108,7 @@ class Connection(asyncio.Protocol):
         self._has_given_up = False  # See `GIVE_UP_SECONDS`.
         self._must_finish = False  # Whether the received commands run even without a transport.
         self._is_transport_lost = False
-        self._stage = Stage.SERVING
+        self._stage, self._is_rejecting = Stage.SERVING, False
         self._hold = ReplyHold(0.0)
 
     # ---- Transport callbacks
@@ -191,7 +191,7 @@ class Connection(asyncio.Protocol):
         """Work towards closing the connection. The proxy calls this repeatedly, because it depends on times."""
         if self._stage is Stage.SERVING:
             self._hold = ReplyHold(self._loop.time())
-        self._stage = stage
+        self._stage, self._is_rejecting = stage, stage >= Stage.REJECTING
         if stage is Stage.INTERRUPTING:
             self._interrupt()
         self._advance()
@@ -199,17 +199,17 @@ class Connection(asyncio.Protocol):
     def _is_quiet(self) -> bool:
         """Whether the client has sent all that it will send before it gets a reply."""
         if self._has_ended or not self._is_reading:
-            return self._has_ended or self._stage >= Stage.REJECTING  # Only rejections can then make room.
+            return self._has_ended or self._is_rejecting  # Only rejections can then make room.
         return self._loop.time() - self._received_at >= QUIET_SECONDS
 
     def _is_drained(self) -> bool:
         return self._has_pipeline_ended() and self._is_reading and self._is_quiet()
 
-    def _count_releasable(self) -> int:
+    def _count_releasable(self, replies: list[bytes]) -> int:
         """How many of the first replies may be sent during a stop."""
-        if self._stage >= Stage.REJECTING or (self._is_idle() and self._is_finished()):
-            return len(self._replies)
-        return self._hold.count_releasable(self._replies, self._loop.time())
+        if self._is_rejecting or (self._is_idle() and self._is_finished()):
+            return len(replies)
+        return self._hold.count_releasable(replies, self._loop.time())
 
     def _interrupt(self) -> None:
         if self._step is not None:
@@ -252,7 +252,7 @@ class Connection(asyncio.Protocol):
 
     def _may_start(self) -> bool:
         is_waiting = self._is_client_slow and self._has_room()
-        if self._stage >= Stage.REJECTING and not self._is_quiet():
+        if self._is_rejecting and not self._is_quiet():
             return False
         return self._is_idle() and not is_waiting and not self._session.is_over
 
@@ -310,12 +310,15 @@ class Connection(asyncio.Protocol):
         """Write a large reply in slices. A TLS transport would pass it on to a buffer of unreported size."""
         if self._is_transport_lost:
             self._replies.clear()
-        count = self._count_releasable() if self._stage and self._replies else len(self._replies)
-        if count and not self._transport.is_closing():
-            data, self._replies = b"".join(self._replies[:count]), self._replies[count:]
+        if self._replies and not self._transport.is_closing():
+            replies, self._replies = self._replies, []
+            if self._stage:
+                count = self._count_releasable(replies)
+                replies, self._replies = replies[:count], replies[count:]
+            data = b"".join(replies)
             if self._unwritten or len(data) > WRITE_AHEAD_BYTES:
                 self._unwritten += data
-            else:
+            elif data:
                 self._transport.write(data)
         while self._unwritten and not self._is_client_slow and not self._transport.is_closing():
             self._transport.write(self._unwritten[:WRITE_AHEAD_BYTES])
@@ -334,7 +337,7 @@ class Connection(asyncio.Protocol):
             if not has_room and self._is_idle():
                 self._spawn(self._enter_or_abort())
         else:
-            has_room = self._has_room()
+            has_room = not self._input or self._has_room()
         if has_room != self._is_reading and not self._has_ended:
             self._is_reading, self._has_paused = has_room, True
             self._received_at = self._loop.time()  # A pause delays the EOF, which must not look like giving up.
@@ -374,7 +377,7 @@ class Connection(asyncio.Protocol):
     # ---- Running commands
 
     def _start_next(self) -> None:  # Hot path: runs per command.
-        rejection = STOPPING if self._stage >= Stage.REJECTING else self._rejection
+        rejection = STOPPING if self._is_rejecting else self._rejection
         if self._is_client_slow and self._unsent_bytes() > MAX_BUFFER_BYTES:
             rejection = UNREAD_REPLIES
         if self._backlog.timeouts:
@@ -395,7 +398,7 @@ class Connection(asyncio.Protocol):
         if name in HTTP_WORDS:
             self._commands.clear()
             self.abort()
-        elif self._stage >= Stage.REJECTING:
+        elif self._is_rejecting:
             self._commands.popleft()
             self._reply(CommandError(STOPPING))
         elif rejection and (name in COMMANDS or session.queue is not None) and name not in AFTER_MULTI:
@@ -445,7 +448,7 @@ class Connection(asyncio.Protocol):
 
     def _start_on_keys(self, clerk: ProxyClerk) -> None:  # Hot path: runs per command.
         steps, next_work = self._take_steps(clerk)
-        if len(steps) <= 1 and self._commands and self._start_mixed(1, len(steps)):
+        if self._commands and len(steps) <= 1 and self._start_mixed(1, len(steps)):
             return
         if not steps:
             self._start_task(next_work)
@@ -588,7 +591,7 @@ class Connection(asyncio.Protocol):
     # ---- The waiter of a single operation (`client/operations.py::Waiter`)
 
     def done(self) -> bool:
-        return self._is_closed or self._stage is Stage.INTERRUPTING
+        return self._is_closed or (self._is_rejecting and self._stage is Stage.INTERRUPTING)
 
     def set_result(self, result: tuple[int, bytes], /) -> None:  # Hot path: runs per command.
         assert self._step is not None
