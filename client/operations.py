@@ -32,6 +32,7 @@ from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.calls import Rejection
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.causality import MAX_AGE_SECONDS
 from shardkv.wire.kv.frames import (
     ABANDON,
     DEADLINE_KINDS,
@@ -650,6 +651,17 @@ class GroupClocks:
         """Seconds since the epoch. It is only a hint: if it is wrong, a write takes one more round trip."""
         # The groups in which the last attempt found no replica that replies and knows a leader.
         self.unreachable = set[int]()
+        # The latest cluster time in a participant's reply (`wire/kv/causality.py`), and when that arrived.
+        self._log_time_ms = 0
+        self._log_time_at = 0.0
+
+    def observe_log_time(self, time_ms: int) -> None:
+        if time_ms >= self.seen_log_time_ms():
+            self._log_time_ms, self._log_time_at = time_ms, self._monotonic()
+
+    def seen_log_time_ms(self) -> int:
+        """Return the time before which no further step of a transaction may be dated, or 0."""
+        return self._log_time_ms if self._monotonic() - self._log_time_at < MAX_AGE_SECONDS else 0
 
     def observe(self, gid: int, clock_ms: int, is_write: bool = False) -> None:
         """Record that group `gid` (0 for the controllers) has replied with its time, `clock_ms`."""

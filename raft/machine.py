@@ -34,7 +34,7 @@ class Stamp(NamedTuple):
     """The timestamps that precede each command in the log."""
 
     clock_ms: int  # The group's replicated time (`clock.py`), by which sessions expire.
-    wall_ms: int  # The leader's wall time, which may be wrong. Point-in-time restore uses it.
+    wall_ms: int  # The wall time, for restores and the change log (`shardkv/server/cluster_time/`).
 
 
 class StateMachine(Protocol):

@@ -356,14 +356,16 @@ class Claimed(_message.Message):
     def __init__(self, incarnation: _Optional[int] = ..., joined: _Optional[int] = ..., others: _Optional[int] = ...) -> None: ...
 
 class Step(_message.Message):
-    __slots__ = ("shard", "epoch", "attempt")
+    __slots__ = ("shard", "epoch", "attempt", "after_loss")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    AFTER_LOSS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     epoch: int
     attempt: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., attempt: _Optional[int] = ...) -> None: ...
+    after_loss: bool
+    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., attempt: _Optional[int] = ..., after_loss: bool = ...) -> None: ...
 
 class Inherit(_message.Message):
     __slots__ = ("shard",)
@@ -436,7 +438,7 @@ class PullRequest(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., can_finish: bool = ..., level: _Optional[int] = ..., is_busy: bool = ..., table_pages: _Optional[int] = ..., target: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., **kwargs) -> None: ...
 
 class PullReply(_message.Message):
-    __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves", "table", "has_tables", "table_bytes", "has_log_readers", "floors", "written", "min_attempt", "recovering")
+    __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves", "table", "has_tables", "table_bytes", "has_log_readers", "floors", "written", "min_attempt", "recovering", "log_time_ms")
     READY_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
@@ -465,6 +467,7 @@ class PullReply(_message.Message):
     WRITTEN_FIELD_NUMBER: _ClassVar[int]
     MIN_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     RECOVERING_FIELD_NUMBER: _ClassVar[int]
+    LOG_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     ready: bool
     items: _containers.RepeatedCompositeFieldContainer[_kv_pb2.Item]
     next: Cursor
@@ -493,7 +496,8 @@ class PullReply(_message.Message):
     written: int
     min_attempt: int
     recovering: bool
-    def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ..., table_bytes: _Optional[int] = ..., has_log_readers: bool = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., written: _Optional[int] = ..., min_attempt: _Optional[int] = ..., recovering: bool = ...) -> None: ...
+    log_time_ms: int
+    def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ..., table_bytes: _Optional[int] = ..., has_log_readers: bool = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., written: _Optional[int] = ..., min_attempt: _Optional[int] = ..., recovering: bool = ..., log_time_ms: _Optional[int] = ...) -> None: ...
 
 class ServesRequest(_message.Message):
     __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen", "restart", "takeover", "recovered_gid", "recovered_term")
@@ -520,7 +524,7 @@ class ServesRequest(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., frozen: bool = ..., restart: bool = ..., takeover: bool = ..., recovered_gid: _Optional[int] = ..., recovered_term: _Optional[int] = ...) -> None: ...
 
 class ServesReply(_message.Message):
-    __slots__ = ("yes", "incarnation", "other_group", "attempt", "given_up", "restarted", "newer_copy")
+    __slots__ = ("yes", "incarnation", "other_group", "attempt", "given_up", "restarted", "newer_copy", "log_time_ms", "after_loss")
     YES_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     OTHER_GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -528,6 +532,8 @@ class ServesReply(_message.Message):
     GIVEN_UP_FIELD_NUMBER: _ClassVar[int]
     RESTARTED_FIELD_NUMBER: _ClassVar[int]
     NEWER_COPY_FIELD_NUMBER: _ClassVar[int]
+    LOG_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    AFTER_LOSS_FIELD_NUMBER: _ClassVar[int]
     yes: bool
     incarnation: int
     other_group: bool
@@ -535,7 +541,9 @@ class ServesReply(_message.Message):
     given_up: bool
     restarted: bool
     newer_copy: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, yes: bool = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., attempt: _Optional[int] = ..., given_up: bool = ..., restarted: bool = ..., newer_copy: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    log_time_ms: int
+    after_loss: bool
+    def __init__(self, yes: bool = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., attempt: _Optional[int] = ..., given_up: bool = ..., restarted: bool = ..., newer_copy: _Optional[_Iterable[bytes]] = ..., log_time_ms: _Optional[int] = ..., after_loss: bool = ...) -> None: ...
 
 class ViewRequest(_message.Message):
     __slots__ = ("id", "cursor", "close", "check")
@@ -602,7 +610,7 @@ class LoggedEntry(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., kind: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class LogReply(_message.Message):
-    __slots__ = ("entries", "base_index", "applied_index", "now_ms", "incarnation", "claimed", "clock_ms", "term", "is_leader")
+    __slots__ = ("entries", "base_index", "applied_index", "now_ms", "incarnation", "claimed", "clock_ms", "term", "is_leader", "has_cluster_time")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     BASE_INDEX_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -612,6 +620,7 @@ class LogReply(_message.Message):
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     IS_LEADER_FIELD_NUMBER: _ClassVar[int]
+    HAS_CLUSTER_TIME_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[LoggedEntry]
     base_index: int
     applied_index: int
@@ -621,7 +630,8 @@ class LogReply(_message.Message):
     clock_ms: int
     term: int
     is_leader: bool
-    def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ..., base_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., now_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., claimed: bool = ..., clock_ms: _Optional[int] = ..., term: _Optional[int] = ..., is_leader: bool = ...) -> None: ...
+    has_cluster_time: bool
+    def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ..., base_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., now_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., claimed: bool = ..., clock_ms: _Optional[int] = ..., term: _Optional[int] = ..., is_leader: bool = ..., has_cluster_time: bool = ...) -> None: ...
 
 class CheckRequest(_message.Message):
     __slots__ = ("id", "close")

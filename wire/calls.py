@@ -358,6 +358,7 @@ TABLE = (
     Call("node.forward", ServerKind.BOTH, Permission.NODE),
     Call("node.secret", ServerKind.BOTH, Permission.NODE),  # Only controllers may call it.
     Call("node.users", ServerKind.BOTH, Permission.NODE),  # Only controllers may call it. Supervisors serve it.
+    Call("node.clock", ServerKind.BOTH, Permission.NODE, is_background=True),  # It reads the wall clock.
     # Supervisors serve it too. A probe gets its reply without a login (`wire/util/ready_probe.py`).
     Call("node.ready", ServerKind.BOTH, Permission.USER, nodes_too=True),
     Call("ctl.renew_secret", ServerKind.CONTROLLER, Permission.ADMIN),

@@ -29,8 +29,10 @@ from shardkv.client.transport.sections import Sections, encode_section, group_in
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Code, Reason, Rejection, StartCall, Unreachable, busy_text
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.causality import pack_seen_time
 from shardkv.wire.kv.frames import MAX_SECTIONS
 from shardkv.wire.kv.short_ttls import has_short_ttl
+from shardkv.wire.kv.transactions import TWO_PHASE_KINDS
 from shardkv.wire.kv.versions import frame_version
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 
@@ -330,9 +332,10 @@ class Batcher:
             version = frames.ORDERED_VERSION
         elif version == frames.TTL_VERSION and any(map(has_short_ttl, kinds, map(value_of, operations))):
             version = frames.SHORT_TTL_VERSION
+        has_two_phase = version >= frames.BASE_VERSION and not TWO_PHASE_KINDS.isdisjoint(kinds)
         frame = frames.pack_frame(
             self._kind,
-            clerk.router.config_num(),
+            pack_seen_time(clerk.clocks.seen_log_time_ms()) if has_two_phase else clerk.router.config_num(),
             oldest_ms,
             [encode_section(key, members, self._reader_id) for key, members in sections.items()],
             clerk.clocks.highest_ms,

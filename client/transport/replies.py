@@ -52,6 +52,7 @@ from shardkv.wire.calls import (
     parse_reply,
 )
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.causality import pop_log_time
 from shardkv.wire.kv.frames import (
     FIRST_BUSY,
     FIRST_UNRECORDED,
@@ -198,6 +199,8 @@ class ReplyHandler:
             code, body = parse_reply(reply)
             if code is Code.OK:
                 clock_ms, replies = frames.unpack_reply(body)
+                if len(replies) > len(sections):
+                    self._clerk.clocks.observe_log_time(pop_log_time(replies))
                 check_reply_shape(sections, replies)
         except (Unreachable, MalformedFrame, ValueError) as error:
             was_sent = error.was_sent if isinstance(error, Unreachable) else True

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from random import Random
+from statistics import median_high
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -21,7 +22,7 @@ from shardkv.observe.collecting.consistency_check import (
     start_check,
 )
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.shardctrler.client import AccessDenied
+from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.state import layout
 from shardkv.wire.calls import WITHOUT_SIZES, Code, ConnectionBroken, Dialer, Unreachable
 from shardkv.wire.kv import frames
@@ -100,6 +101,19 @@ async def read_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[ClockRep
 async def wall_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[int]:
     """Read the wall clocks of a group's reachable replicas, in ms. Raises AccessDenied."""
     return [reply.now_ms for reply, _ in await read_clocks(dialer, addresses)]
+
+
+async def read_cluster_time(controller: ControllerClient, dialer: Dialer) -> int:
+    """The median of the times at the replicas of all groups, in ms. This machine's clock has no part in it.
+
+    Raises SourceLost, AccessDenied, ControllerUnavailable.
+    """
+    config = await controller.query(None, CALL_TIMEOUT_SECONDS)
+    by_group = await asyncio.gather(*(wall_clocks(dialer, group.addresses) for group in config.groups.values()))
+    times_ms = [time_ms for of_group in by_group for time_ms in of_group]
+    if not times_ms:
+        raise SourceLost("no replica has replied with its time: check the cluster with `shardkv status`")
+    return median_high(times_ms)
 
 
 class Throttle:

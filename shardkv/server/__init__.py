@@ -17,6 +17,7 @@ The work in the background:
 
     migration/                moves shards between groups; `peers.py` calls the other groups
     recovery/                 finds out which shards the group still owns after `shardkv recover`
+    cluster_time/             keeps the wall time with which entries are dated
     expiry/                   proposes the ticks that delete expired keys
     transaction_recovery.py   resolves the transactions of dead clerks, with `participant_client.py`
     participant_collector.py  deletes the committed participants that no clerk has acknowledged

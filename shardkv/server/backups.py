@@ -10,6 +10,7 @@ from random import Random
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.server.archive_retention import ArchiveRetention
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.reports.group_report import ArchiverPosition
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.server.state_views import ID_BYTES, Checks, Views, read_log
@@ -22,9 +23,15 @@ class BackupService(Service):
     """Serves the pages of views, and the log entries that follow them."""
 
     def __init__(
-        self, replica: Replica, views: Views, archiver: ArchiverPosition, retention: ArchiveRetention
+        self,
+        replica: Replica,
+        views: Views,
+        archiver: ArchiverPosition,
+        retention: ArchiveRetention,
+        time: ClusterTime,
     ) -> None:
         self._replica, self._views, self._archiver, self._retention = replica, views, archiver, retention
+        self._time = time
 
     def handlers(self) -> dict[str, CallHandler]:
         return {"kv.view": self._on_view, "kv.log": self._on_log}
@@ -53,7 +60,7 @@ class BackupService(Service):
         request = pb.LogRequest.FromString(payload)
         self._archiver.record_read(request)
         self._retention.record_read(request)
-        reply = await read_log(self._replica, request)
+        reply = await read_log(self._replica, request, self._time.now_ms())
         return ok_reply(reply.SerializeToString())
 
 

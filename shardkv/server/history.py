@@ -16,6 +16,7 @@ joined the cluster. It tells apart groups that had the same id (`state/ownership
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from operator import attrgetter
@@ -24,6 +25,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
 from shardkv.server._large_entries import count_that_fits
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
@@ -53,8 +55,10 @@ from shardkv.wire.upgrades import NO_VERSIONS_REASON
 class HistoryService(Service):
     """Serves the change log, and reports its extent in the status."""
 
-    def __init__(self, replica: Replica, machine: ShardMachine, levels: LevelUpgrader) -> None:
-        self._replica, self._machine, self._levels = replica, machine, levels
+    def __init__(
+        self, replica: Replica, machine: ShardMachine, levels: LevelUpgrader, time: ClusterTime
+    ) -> None:
+        self._replica, self._machine, self._levels, self._time = replica, machine, levels, time
 
     def handlers(self) -> dict[str, CallHandler]:
         return {"kv.history": self._on_history}
@@ -62,28 +66,30 @@ class HistoryService(Service):
     def status(self, request: StatusRequest) -> ReplicaStatus:
         if not self._machine.change_log.is_on:
             return ReplicaStatus()
-        status = change_log_status(self._machine, self._replica.wall_ms())
+        status = change_log_status(self._machine, self._time.now_ms())
         with suppress(RaftError):  # A replica that has stopped still reports its status.
-            if until_ms := needed_until_ms(self._replica, self._machine):
+            if until_ms := needed_until_ms(self._replica, self._machine, self._time.now_ms()):
                 status.needed_until_ms = until_ms
         return ReplicaStatus(change_log=status)
 
     async def _on_history(self, payload: bytes) -> bytes:
-        return await read_history(self._replica, self._machine, payload, self._levels)
+        return await read_history(self._replica, self._machine, payload, self._levels, self._time.now_ms)
 
 
-async def read_history(replica: Replica, machine: ShardMachine, payload: bytes, levels: LevelUpgrader) -> bytes:
-    """Reply with the next page. Raises MalformedFrame, RaftError."""
+async def read_history(
+    replica: Replica, machine: ShardMachine, payload: bytes, levels: LevelUpgrader, now_ms: Callable[[], int]
+) -> bytes:
+    """Reply with the next page. `now_ms` is the clock of the changes. Raises MalformedFrame, RaftError."""
     request = HistoryRequest.unpack(payload)
     await replica.read_barrier()
     if machine.ownership.config_num < request.config_num:
         return reject(Code.RETRY, f"it has not learned configuration {request.config_num} yet")
     if not machine.has_versions:
         return _reject_below_level(machine.gid, levels)
-    return ok_reply(_read_page(replica, machine, request).pack())
+    return ok_reply(_read_page(replica, machine, request, now_ms()).pack())
 
 
-def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest) -> HistoryPage:
+def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest, now_ms: int) -> HistoryPage:
     log = machine.change_log
     # The first page fixes the last entry of the listing. The caller sends it back for each later page.
     is_first_page = not request.through
@@ -113,9 +119,9 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
         changes, upto = changes[:count], entries[count] - 1
 
     if is_first_page:
-        covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
+        covered_from_ms = _covered_from_ms(machine, request, now_ms)
     else:  # The caller has already accounted for the keys that came from elsewhere.
-        covered_from_ms = log.reader.covered_from_ms(request.span, replica.wall_ms())
+        covered_from_ms = log.reader.covered_from_ms(request.span, now_ms)
     first_join = machine.ownership.joins[0]
     has_details = machine.level >= Feature.COMPLETE_ROWS.level
     page = HistoryPage(
@@ -125,7 +131,7 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
         covered_from_ms=covered_from_ms,
         is_trimmed=is_trimmed,
         first_join=first_join,
-        now_ms=replica.wall_ms(),
+        now_ms=now_ms,
         ends_inside_entry=ends_inside_entry,
         transactions=transactions,
         detailed_from_ms=log.state.detailed_from_ms if has_details else NOT_COVERED,
@@ -243,7 +249,7 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
     return max(times)
 
 
-def needed_until_ms(replica: Replica, machine: ShardMachine) -> int:
+def needed_until_ms(replica: Replica, machine: ShardMachine, now_ms: int) -> int:
     """The wall time until which a group that has left the map must keep serving its log, or else 0.
 
     Rows do not migrate with their shard. Even a log without changes is needed if the group had retained keys,
@@ -252,7 +258,7 @@ def needed_until_ms(replica: Replica, machine: ShardMachine) -> int:
     log = machine.change_log
     until_ms = log.newest_ms + log.rule.minutes * MINUTE_MS
     has_left = not machine.ownership.addresses
-    if not log.is_on or not has_left or until_ms <= replica.wall_ms():
+    if not log.is_on or not has_left or until_ms <= now_ms:
         return 0
     with replica.guard_read():
         return until_ms if log.reader.has_rows_for(log.rule.prefixes) else 0

@@ -14,6 +14,7 @@ from random import Random
 from typing import NamedTuple
 
 from shardkv.raft.replica import Replica
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
@@ -24,6 +25,7 @@ from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.state import commands
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.causality import pack_seen_time, pop_log_time
 from shardkv.wire.kv.frames import SETTLE, WRITE, SectionReply, SectionStatus, Status, version_for
 from shardkv.wire.kv.transactions import (
     ParticipantStatus,
@@ -81,9 +83,15 @@ class ParticipantClient:
     """Routes requests by a cached shard map. Its methods raise RaftError and MalformedFrame."""
 
     def __init__(
-        self, gid: Gid, replica: Replica, controller: ControllerClient, dialer: Dialer, rng: Random
+        self,
+        gid: Gid,
+        replica: Replica,
+        controller: ControllerClient,
+        dialer: Dialer,
+        rng: Random,
+        time: ClusterTime,
     ) -> None:
-        self._gid, self._replica = gid, replica
+        self._gid, self._replica, self._time = gid, replica, time
         self._controller, self._dialer, self._rng = controller, dialer, rng
         self._peers = PeerClient(dialer, rng, controller)
         self._map = SharedMap()
@@ -138,8 +146,7 @@ class ParticipantClient:
                 await self._run_round(search, shard, config)
         for held, addresses in search.holders_of(request.key):
             for _ in range(SOURCE_ATTEMPTS):
-                body = await self._call((held.gid, addresses), [(held.id, request)])
-                _, sections = frames.unpack_reply(body) if body is not None else (None, [])
+                sections = await self._call((held.gid, addresses), [(held.id, request)])
                 if sections and (found := _status_in(sections[0])):
                     return found[0]
             search.found.pop(held, None)
@@ -177,11 +184,10 @@ class ParticipantClient:
         redirects: dict[Request, Route] = {}
         replies.unreachable.discard(gid)
         for batch in _batches(requests):
-            body = await self._call(route, batch)
-            if body is None:
+            sections = await self._call(route, batch)
+            if sections is None:
                 replies.unreachable.add(gid)
                 break
-            _, sections = frames.unpack_reply(body)
             for (_, request), section in zip(batch, sections, strict=False):
                 if (status := _status_in(section)) is not None:
                     replies.statuses[request] = status
@@ -194,13 +200,20 @@ class ParticipantClient:
             replies.reason = f"group {gid} {failure} for shard {shard}, where the transaction has keys too"
         return {request: redirects.get(request) for _, request in failed}
 
-    async def _call(self, route: Route, batch: Sequence[Routed]) -> bytes | None:
-        """Send one frame. Returns its reply, or None if the call to another group has failed."""
+    async def _call(self, route: Route, batch: Sequence[Routed]) -> list[SectionReply] | None:
+        """Send one frame. Returns its replies, or None if the call to another group has failed."""
         gid, addresses = route
         frame = _pack_frame(batch)
+        body: bytes | None
         if gid == self._gid:
-            return await self._replica.propose(commands.frame(frame, 0))
-        return await self._peers.call(gid, addresses, "shard.settle", frame) if addresses else None
+            body = await self._replica.propose(commands.frame(frame, 0))
+        else:
+            body = await self._peers.call(gid, addresses, "shard.settle", frame) if addresses else None
+        if body is None:
+            return None
+        _, sections = frames.unpack_reply(body)
+        self._time.observe(pop_log_time(sections))  # This group's next step depends on the statuses.
+        return sections
 
 
 def _by_route(config: Config, pending: dict[Request, Route | None]) -> dict[Route, list[Routed]]:
@@ -237,7 +250,7 @@ def _pack_frame(batch: Sequence[Routed]) -> bytes:
         for shard, (session, number, issued_ms, key, action) in batch
     ]
     latest_ms = max(request.issued_ms for _, request in batch)
-    return frames.pack_frame(WRITE, 0, latest_ms, sections, latest_ms, version_for(kinds))
+    return frames.pack_frame(WRITE, pack_seen_time(0), latest_ms, sections, latest_ms, version_for(kinds))
 
 
 def _status_in(reply: SectionReply) -> tuple[ParticipantStatus, bytes] | None:

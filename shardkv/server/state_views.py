@@ -328,15 +328,18 @@ class Checks:
 # ---- The log
 
 
-async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
-    """The entries applied after an index, or none if they have been compacted. Raises RaftError."""
+async def read_log(replica: Replica, request: pb.LogRequest, now_ms: int) -> pb.LogReply:
+    """The entries applied after an index, or none if they have been compacted. Raises RaftError.
+
+    `now_ms` is the present, by the clock that dates the entries.
+    """
     replica.check_serving()
     assert isinstance(replica.machine, ShardMachine)
     renew_lease(replica, request, replica.machine.incarnation)
     # Read the time of the call before the barrier.
-    now_ms = replica.wall_ms()
     clock_ms = replica.now_ms()
     term, is_leader = replica.term, replica.is_leader
+    has_cluster_time = replica.machine.has_cluster_time
     if request.barrier:
         await replica.read_barrier()
     loop = asyncio.get_running_loop()
@@ -355,6 +358,7 @@ async def read_log(replica: Replica, request: pb.LogRequest) -> pb.LogReply:
         clock_ms=clock_ms,
         term=term,
         is_leader=is_leader,
+        has_cluster_time=has_cluster_time,
     )
     for entry in entries:
         reply.entries.add(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)

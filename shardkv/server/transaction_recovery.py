@@ -27,6 +27,7 @@ from random import Random
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.participant_client import ParticipantClient, Request
 from shardkv.server.participant_collector import ParticipantCollector
 from shardkv.server.service import CallHandler, Service, StatusRequest
@@ -113,11 +114,12 @@ class TransactionResolver(Service):
         controller: ControllerClient,
         dialer: Dialer,
         rng: Random,
+        time: ClusterTime,
         is_arriving: Callable[[bytes, int], bool],
     ) -> None:
         """`is_arriving` returns whether the transaction with a session and part number is still arriving."""
         self._replica, self._machine = replica, machine
-        self._client = ParticipantClient(machine.gid, replica, controller, dialer, rng)
+        self._client = ParticipantClient(machine.gid, replica, controller, dialer, rng, time)
         self._collector = ParticipantCollector(machine, self._client)
         self._collector_task: asyncio.Task[None] | None = None  # It runs for as long as the scan does.
         self._scan_task: asyncio.Task[None] | None = None

@@ -27,6 +27,7 @@ The other steps in the log belong to these features:
 These files change no replicated state:
 
     projection.py       follows the shards through their queued events
+    entry_time.py       tells which entries are dated with the cluster time
     shard_load.py       measures each shard's load, for the balancer
     read_sets.py        predicts what a frame will read, for prefetching
     digests.py          hashes the state, to compare replicas and backups

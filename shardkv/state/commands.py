@@ -5,7 +5,7 @@ A command is a kind (u8), followed by:
     FRAME         the leader's limit for values (u32), so that all replicas agree on an append; the frame
     CHECK         its id (16 bytes)
     RAISE_LEVEL   the new feature level (u8)
-    SKIP_TOKENS   nothing
+    SKIP_TOKENS   a `Skip` (u8), or nothing below `Feature.CLUSTER_TIME`
     READ_SNAPSHOT a request for a read snapshot (`wire/kv/snapshots.py`)
     TRIM_CHANGES  the size that the change log may keep (u64)
     WITH_TABLE    the size of an SST file (u32); the file; the command that installs it
@@ -19,6 +19,7 @@ A message gets one more field (`pb.Elapsed`). Code that only inspects a log can 
 from __future__ import annotations
 
 import struct
+from enum import Enum
 
 from shardkv import shardkv_pb2 as pb
 
@@ -35,6 +36,14 @@ TABLE_HEADER = struct.Struct("<BI")
 HAS_ELAPSED = 1 << 31
 ELAPSED = struct.Struct("<H")
 PROTOBUF_KINDS = frozenset((*range(LEARN, TICK + 1), WITH_TABLE, HALT)) - {CHECK, RAISE_LEVEL}
+
+
+class Skip(Enum):
+    """The bodies of the command that skips fencing tokens after `shardkv recover`."""
+
+    BY_OWN_CLOCK = b""  # The command `recover` has dated it with its machine's clock.
+    PROVISIONAL = b"\1"  # That command has repeated the log's last time, and a FINAL one follows.
+    FINAL = b"\2"  # The recovered leader has dated it with the cluster time, and has learned the whole map.
 
 
 def frame(frame_bytes: bytes, max_value_bytes: int) -> bytes:
@@ -127,9 +136,10 @@ def abandon(shard: int, epoch: int, attempt: int) -> bytes:
     return bytes([ABANDON]) + pb.Step(shard=shard, epoch=epoch, attempt=attempt).SerializeToString()
 
 
-def thaw(shard: int, epoch: int, attempt: int) -> bytes:
+def thaw(shard: int, epoch: int, attempt: int, after_loss: bool = False) -> bytes:
     """The source serves a frozen shard again, because the target has moved on to a later attempt."""
-    return bytes([THAW]) + pb.Step(shard=shard, epoch=epoch, attempt=attempt).SerializeToString()
+    step = pb.Step(shard=shard, epoch=epoch, attempt=attempt, after_loss=after_loss)
+    return bytes([THAW]) + step.SerializeToString()
 
 
 def give_up(shard: int, epoch: int) -> bytes:
@@ -137,12 +147,13 @@ def give_up(shard: int, epoch: int) -> bytes:
     return bytes([GIVE_UP]) + pb.Step(shard=shard, epoch=epoch).SerializeToString()
 
 
-def take_back(shard: int, epoch: int, attempt: int = 0) -> bytes:
+def take_back(shard: int, epoch: int, attempt: int = 0, after_loss: bool = False) -> bytes:
     """The source takes a shard back, after the target has confirmed that it cancelled the migration.
 
     Only a recovery reads the source's `attempt` (`server/recovery/tail.py`).
     """
-    return bytes([TAKE_BACK]) + pb.Step(shard=shard, epoch=epoch, attempt=attempt).SerializeToString()
+    step = pb.Step(shard=shard, epoch=epoch, attempt=attempt, after_loss=after_loss)
+    return bytes([TAKE_BACK]) + step.SerializeToString()
 
 
 def ended(shard: int, epoch: int) -> bytes:
@@ -195,9 +206,9 @@ def raise_level(level: int) -> bytes:
     return bytes([RAISE_LEVEL, level])
 
 
-def skip_tokens() -> bytes:
-    """Skip the fencing tokens that lost entries may have issued (`locks.py`). `shardkv recover` logs this."""
-    return bytes([SKIP_TOKENS])
+def skip_tokens(skip: Skip = Skip.BY_OWN_CLOCK) -> bytes:
+    """Skip the fencing tokens that lost entries may have issued (`locks.py`)."""
+    return bytes([SKIP_TOKENS]) + skip.value
 
 
 def trim_changes(max_bytes: int) -> bytes:

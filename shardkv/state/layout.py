@@ -20,13 +20,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 CONFIG_NUM = b"mconfig"
-CLOCK = b"mclock"
+CLOCK = b"mclock"  # The replicated clock. The cluster time of the last entry follows, if the group has one.
 MEMBERSHIP = b"mmembers"
 ADDRESSES = b"maddresses"
 INCARNATION = b"mincarnation"
 JOINS = b"mjoins"
 DESCRIPTOR = b"mrow"
 LEVEL = b"mlevel"
+RECOVERED_THROUGH = b"mrecovered"  # The last configuration that the entries lost in a recovery may have known.
 # The time that the group has counted for TTLs.
 COUNTED_TIME = b"mcounted"
 TIMER_SWEEP = b"mtimers"  # The progress of the sweep for stale timers, while there is one.

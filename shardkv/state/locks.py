@@ -101,10 +101,16 @@ class Locks:
         """Ensure that all later fencing tokens exceed this one."""
         self._batch.last_token = max(self.last_token, token)
 
+    def present_ms(self, level: int, wall_ms: int) -> int:
+        """The time for the ceiling, at an entry with this wall time."""
+        if level >= Feature.CLUSTER_TIME.level:
+            return wall_ms  # The group's clock has begun at one machine's time, so it may be far ahead.
+        return max(wall_ms, self._clock.now_ms)
+
     def skip_unknown_tokens(self, level: int, wall_ms: int, min_skip: int = MIN_SKIP) -> None:
         """Skip the tokens that may have been issued but are unknown here. `wall_ms` is the log entry's time."""
         if level >= Feature.TOKEN_CEILING.level:
-            now_ms = max(wall_ms, self._clock.now_ms)
+            now_ms = self.present_ms(level, wall_ms)
             self.advance_token(token_above(self.token_bound, passed_ms=0, wall_ms=now_ms, min_skip=min_skip))
         elif level >= Feature.TTLS.level:  # These levels skip a month ahead of the clock instead.
             self.advance_token(max(self.last_token, self._clock.now_ms * 1000 + MONTH_US) + HOUR_US)

@@ -16,10 +16,13 @@ from shardkv.backup.history.archive import ArchivedGroup, Watermark, read_waterm
 from shardkv.backup.manifest import Damaged
 from shardkv.backup.source import Compacted, read_log
 from shardkv.wire.calls import ok_reply
+from shardkv.wire.kv.features import Feature
 from tests.backup.archived_logs import HOUR, START, list_segments, restored
 from tests.backup.in_memory import InMemory
 from tests.doubles.dialling import Scripted
+from tests.server.feature_levels import join_as_old_group
 from tests.sim.backups.writers import true_ms
+from tests.sim.faults.clocks import set_clocks_right
 from tests.sim.world import World, in_world
 
 
@@ -50,8 +53,7 @@ def test_one_wrong_clock_does_not_change_the_reach_of_the_archive(wrong: int) ->
         from tests.sim.loop import world_time
         from tests.sim.world import START_MS
 
-        for process in world.processes.values():
-            process.skew_ms = 0
+        await set_clocks_right(world)
         if wrong < 3:
             world.of(1)[wrong].skew_ms = 2 * HOUR
         clerk = world.clerk()
@@ -82,8 +84,7 @@ def test_a_backup_gets_the_time_that_most_clocks_show(wrong_ms: int, replica: in
         from tests.sim.loop import world_time
         from tests.sim.world import START_MS
 
-        for process in world.processes.values():
-            process.skew_ms = 0
+        await set_clocks_right(world)
         world.of(1)[replica].skew_ms = wrong_ms
         clerk = world.clerk()
         await asyncio.gather(*(clerk.put(b"k%d" % n, b"1") for n in range(50)))
@@ -127,8 +128,9 @@ def test_a_watermark_of_another_group_or_format_is_rejected() -> None:
 
 @pytest.mark.costly
 def test_a_restore_corrects_a_leader_that_only_the_archiver_has_seen_to_be_ahead(tmp_path) -> None:
-    @in_world(groups=(1,), controllers=1)
+    @in_world(groups=(), controllers=1)
     async def scenario(world: World) -> None:
+        await join_as_old_group(world, Feature.CLUSTER_TIME.level - 1)
         for process in world.processes.values():
             process.skew_ms = 0
         store = InMemory()

@@ -178,6 +178,7 @@ PURE = {
     "wire/calls.py",
     "wire/kv/entries.py",
     "wire/kv/features.py",
+    "wire/kv/causality.py",
     "wire/kv/frames.py",
     "wire/kv/small_frames.py",
     "wire/security/secret_strength.py",

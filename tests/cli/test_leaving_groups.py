@@ -269,7 +269,7 @@ async def test_history_reads_a_leaving_group_and_reports_a_gap_while_that_is_dow
 
     await run(world, "admin retain z")
     await asyncio.sleep(2)
-    since = datetime.fromtimestamp(world.of(2)[0].raft.wall_ms() / 1000 - 1, UTC)
+    since = datetime.fromtimestamp(world.of(2)[0].group.cluster_time.now_ms() / 1000 - 1, UTC)
     await world.clerk().put("z", "before")
     with held_moves():
         await world.leave(2)

@@ -51,7 +51,7 @@ def test_both_methods_warn_once_of_each_argument(caplog):
         await retain(world, b"")
         clerk = world.clerk()
         await clerk.put("key", "value")
-        now = datetime.fromtimestamp((await world.leader(1)).group.replica.wall_ms() / 1000)
+        now = datetime.fromtimestamp((await world.leader(1)).group.cluster_time.now_ms() / 1000)
         since = now - timedelta(minutes=1)
         assert [change.key async for change in clerk.history("", since=since, allow_gaps=True)] == [b"key"]
         await clerk.undo("", since=since, until=now, partial=True)

@@ -222,11 +222,13 @@ def test_a_write_that_is_dated_ahead_of_the_clock_is_reported_and_can_be_reverte
         clerk = await retaining(world, a="good")
         since = await now(world)
         await asyncio.sleep(5)
-        leader = await world.leader(1)
-        leader.skew_ms += 30_000
+        for process in world.processes.values():
+            process.skew_ms += 30_000
         await clerk.put("a", "bad")
         until = await now(world)
-        leader.skew_ms -= 30_000
+        for process in world.processes.values():
+            process.skew_ms -= 30_000
+        await asyncio.sleep(2)
 
         period = {"since": since, "until": until if has_until else None}
         with pytest.raises(UndoConflict, match=r"nothing was written.*stepped back"):

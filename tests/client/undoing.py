@@ -4,6 +4,7 @@ import asyncio
 
 from tests.server.retained_changes import retain
 from tests.server.retained_transactions import begin
+from tests.sim.faults.clocks import set_clocks_right
 from tests.sim.world import in_world
 
 one_group = in_world(groups=(1,), controllers=1, replicas=1, shards=1)
@@ -12,7 +13,7 @@ one_group = in_world(groups=(1,), controllers=1, replicas=1, shards=1)
 async def now(world):
     """A time that lies strictly between the writes before and after the call."""
     await asyncio.sleep(0.01)
-    seconds = (await world.leader(1)).group.replica.wall_ms() / 1000
+    seconds = (await world.leader(1)).group.cluster_time.now_ms() / 1000
     await asyncio.sleep(0.01)
     return seconds
 
@@ -35,6 +36,5 @@ def outcomes(result):
 
 async def begin_with_equal_clocks(world):
     """Like `retained_transactions.begin`, but `now` then holds for every group."""
-    for process in world.processes.values():
-        process.skew_ms = 0
+    await set_clocks_right(world)
     return await begin(world)

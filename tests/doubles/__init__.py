@@ -13,6 +13,7 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.quiet_groups.timekeeper import Timekeeper
 from shardkv.raft.replica import Replica
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
 
@@ -55,6 +56,11 @@ def replica_double(**members):
         "guard_read": nullcontext,
     }
     return double_of(Replica, **healthy_leader | members)
+
+
+def cluster_time_double():
+    """A `ClusterTime` that needs no poll."""
+    return double_of(ClusterTime, has_voted=True, is_in_doubt=lambda: False, observe=lambda time_ms: None)
 
 
 @contextmanager

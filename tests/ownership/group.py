@@ -106,7 +106,7 @@ def _recovered(state, tail):
     takeovers = unproven_takeovers(group.machine.ownership, [group.entry_of(command) for command in tail])
     unproven = group.membership.unproven.union(takeovers)
     group.membership = replace(group.membership, is_recovering=True, unproven=unproven)
-    for command in (*tail, commands.skip_tokens()):
+    for command in (*tail, commands.skip_tokens(commands.Skip.PROVISIONAL)):
         group.apply(command)
     return group.capture(has_applied=True)
 
@@ -116,6 +116,9 @@ def new_group(gid):
     group.apply(commands.begin(100 + gid))
     group.apply(commands.raise_level(LEVEL))
     return group.capture(has_applied=True)
+
+
+VOTED_TIME = SimpleNamespace(has_voted=True, observe=lambda time_ms: None)
 
 
 class Engine(MemoryEngine):
@@ -157,7 +160,9 @@ class Group(Process):
         controller = OneAttemptClient(self)
         controller.member = self.claim
         with self.loop:
-            self.tasks = tasks = Tasks(self, machine, controller, self, Random(0), NO_UPGRADE, OPTIONS)
+            self.tasks = tasks = Tasks(
+                self, machine, controller, self, Random(0), NO_UPGRADE, OPTIONS, VOTED_TIME
+            )
             migration = MigrationService(self, machine, tasks, OPTIONS)
         holdings = HoldingsService(self, machine, SimpleNamespace(users_copy=bytes), tasks)
         self.handlers = migration.handlers() | holdings.handlers() | {"kv.status": self._on_status}

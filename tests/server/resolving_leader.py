@@ -19,6 +19,7 @@ from shardkv.wire.kv.transactions import (
     pack_prepare,
     pack_resolve,
 )
+from tests.doubles import cluster_time_double
 from tests.state.moving_group import Group
 from tests.state.one_machine import ONE, TWO
 
@@ -34,7 +35,7 @@ class Leader:
         self.group = Group()
         each: Any = self
         self.resolver = TransactionResolver(
-            each, self.group.machine, each, each, Random(1), lambda *part: False
+            each, self.group.machine, each, each, Random(1), cluster_time_double(), lambda *part: False
         )
 
     def prepare(self, clerk: int, *keys: bytes, number: int = 1, acked_below: int = 0) -> None:

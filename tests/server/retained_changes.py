@@ -41,6 +41,8 @@ async def listed(clerk, prefix, since=0, **options):
 
 async def passed_time(world):
     """A wall time that is after all earlier changes and before all later ones, although the clocks differ."""
-    clocks = [p.server.replica.wall_ms() for gid in (await world.config()).groups for p in world.of(gid)]
-    await asyncio.sleep((max(clocks) - min(clocks)) / 1000 + 1)
-    return (max(clocks) + 500) / 1000
+    clocks = [p.group.cluster_time.now_ms() for gid in (await world.config()).groups for p in world.of(gid)]
+    # A shard may arrive at the latest clock's time, and a listing adds the lead of its source's clock to that.
+    spread_ms = max(clocks) - min(clocks)
+    await asyncio.sleep(2 * spread_ms / 1000 + 1)
+    return (max(clocks) + spread_ms + 500) / 1000

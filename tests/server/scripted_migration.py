@@ -25,6 +25,7 @@ from shardkv.state.codec import cursor_from_pb, cursor_to_pb, put_items, table_t
 from shardkv.state.machine import JOINS, ShardMachine
 from shardkv.state.ownership import DATA, JOURNAL, START, Cursor
 from shardkv.wire.kv.features import LEVEL
+from tests.doubles import cluster_time_double
 from tests.sim.cluster.engine import SimEngine, pack_table
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.slow_reads import ReadSpeed
@@ -192,7 +193,14 @@ class Target:
         for patch in self._patches:
             patch.start()
         self.tasks = tasks.LeaderTasks(
-            self, self.machine, self.controllers, None, Random(1), self.levels, self.options
+            self,
+            self.machine,
+            self.controllers,
+            None,
+            Random(1),
+            self.levels,
+            self.options,
+            cluster_time_double(),
         )
         self.tasks.reconcile()
         return self

@@ -30,7 +30,7 @@ OUTSIDE = b"b", b"c"
 
 async def ask(replica, config_num=0, levels=None):
     request = HistoryRequest(RETAINED, 0, config_num, [(1, 1)]).pack()
-    return parse_reply(await read_history(replica, replica.machine, request, levels))
+    return parse_reply(await read_history(replica, replica.machine, request, levels, REPLICA.wall_ms))
 
 
 # ---- The history

@@ -161,7 +161,7 @@ class Replica(OneReplica):
 @in_virtual_time
 async def test_a_read_gets_its_entries_from_the_backlog_or_the_log_and_keeps_them(after, base_index, indexes):
     replica = Replica()
-    reply = await read_log(replica, read_after(after))
+    reply = await read_log(replica, read_after(after), now_ms=0)
     assert (reply.base_index, [each.index for each in reply.entries]) == (base_index, indexes)
     assert replica.kept_after() == [after]
 
@@ -170,7 +170,7 @@ async def test_a_read_gets_its_entries_from_the_backlog_or_the_log_and_keeps_the
 async def test_the_next_read_of_a_backup_releases_the_entries_that_it_has_stored():
     replica = Replica()
     for after in (8, 10, 12):
-        await read_log(replica, read_after(after))
+        await read_log(replica, read_after(after), now_ms=0)
     assert replica.kept_after() == [12]
 
 
@@ -178,14 +178,14 @@ async def test_the_next_read_of_a_backup_releases_the_entries_that_it_has_stored
 @in_virtual_time
 async def test_a_lease_keeps_the_whole_log_unless_its_position_is_in_this_group(incarnation, kept_after):
     replica = Replica()
-    await read_log(replica, renewal(8, incarnation))
+    await read_log(replica, renewal(8, incarnation), now_ms=0)
     assert replica.kept_after() == [kept_after]
 
 
 @in_virtual_time
 async def test_the_whole_log_is_kept_for_an_expected_reader_only_if_none_is_known():
     unknown, known = Replica(), Replica()
-    await read_log(known, renewal(1))
+    await read_log(known, renewal(1), now_ms=0)
     for replica in (unknown, known):
         log_readers.expect_reader(replica)
     assert (unknown.kept_after(), log_readers.has_readers(unknown)) == ([0], False)

@@ -174,7 +174,10 @@ async def test_the_next_pull_repeats_a_freeze_that_failed():
 async def poll(target, **fields):
     request = pb.ServesRequest(**{"shard": 1, "epoch": EPOCH, "gid": TWO.gid, "joined": TWO.joined} | fields)
     _, body = parse_reply(await service_for(target.machine, target.tasks).serves(request.SerializeToString()))
-    return pb.ServesReply.FromString(body)
+    reply = pb.ServesReply.FromString(body)
+    assert reply.log_time_ms == target.machine.wall_ms > 0
+    reply.ClearField("log_time_ms")
+    return reply
 
 
 @for_each_addressee

@@ -88,7 +88,10 @@ async def test_a_shard_is_taken_back_from_a_lost_target_only_if_the_map_returns_
         if is_returning:
             leader.move(1, ONE, TWO)
         await asyncio.sleep(1.0)
-        assert leader.other_commands() == TAKEN_BACK * is_returning
+        assert (
+            leader.other_commands()
+            == [commands.take_back(1, EPOCH, after_loss=True), *TAKEN_BACK[1:]] * is_returning
+        )
 
 
 @pytest.mark.parametrize(

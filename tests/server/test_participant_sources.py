@@ -9,6 +9,7 @@ from shardkv.server.participant_client import ParticipantClient, Request
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.locating.shard_search import BACKOFF_SECONDS
 from shardkv.wire.kv.transactions import ParticipantStatus, ResolveAction
+from tests.doubles import cluster_time_double
 from tests.sim.environment.network import SimDialer
 from tests.sim.world import World, in_world
 
@@ -28,7 +29,9 @@ async def query_source(world: World, client: ParticipantClient) -> ParticipantSt
 async def new_client(world: World) -> ParticipantClient:
     dialer, rng = SimDialer(world.network, "recovery:1"), Random(1)
     controller = ControllerClient(world.controllers, dialer, rng)
-    return ParticipantClient(OWN, (await world.leader(OWN)).group.replica, controller, dialer, rng)
+    return ParticipantClient(
+        OWN, (await world.leader(OWN)).group.replica, controller, dialer, rng, cluster_time_double()
+    )
 
 
 @in_world(**SETTINGS)

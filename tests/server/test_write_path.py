@@ -30,7 +30,7 @@ from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WITH_TTL, 
 from shardkv.wire.kv.transactions import MAX_PARTS, Body
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
-from tests.doubles import replica_double
+from tests.doubles import cluster_time_double, replica_double
 from tests.server.one_replica import OneReplica, sections_in
 from tests.server.sample_frames import frame_of
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -140,6 +140,7 @@ class Server(OneReplica):
             WriteBacklog(),
             catch_ups,
             gate=RecoveryGate(replica_double()),
+            time=cluster_time_double(),
         )
 
     def request(self):

@@ -24,7 +24,7 @@ def write(seq: int, kind: int, key: bytes, value: bytes, issued_ms: int = 1000) 
 
 
 def entry(index: int, command: bytes) -> Entry:
-    return Entry(index, 1, EntryKind.COMMAND, STAMP.pack(1000 + index, 0) + command)
+    return Entry(index, 1, EntryKind.COMMAND, STAMP.pack(1000 + index, 1000 + index) + command)
 
 
 def learn(*changes: Change) -> bytes:

@@ -26,5 +26,5 @@ Special cases:
     abandoned_replicas.py   keeps a client from returning to the replicas that a recovery has abandoned
 
 `_optional_members.py` lists what a dialer may have besides `call` and `close`.
-`status.py` and `users_poll.py` are two small calls that several packages need.
+`status.py`, `clock_poll.py` and `users_poll.py` are small calls that several packages need.
 """

@@ -634,10 +634,13 @@ class Archiver:
     async def _read_clocks(self, group: ArchivedGroup, addresses: tuple[str, ...]) -> int:
         """Take a reading of the group's clocks.
 
-        Returns the median of them and this machine's, so that one wrong clock does not matter.
+        Returns the cluster time. If the group has none, it returns the median of its clocks and this machine's,
+        so that one wrong clock does not matter.
         """
         own_ms = self._wall_ms()
         replies = await read_clocks(self._dialer, addresses)
+        if cluster_times := [reply.now_ms for reply, _ in replies if reply.has_cluster_time]:
+            return median_low(cluster_times)  # The entries need no correction, and so no reading.
         reading = reading_of(replies, len(addresses), own_ms)
         if reading is not None:
             # A quiet group gets no segments. Its next entries need only the readings on both sides of them.

@@ -40,6 +40,7 @@ from shardkv.backup.stores.read_ahead import read_ahead
 from shardkv.backup.stores.store import Store, log_chunk
 from shardkv.raft.machine import unstamp
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, Term
+from shardkv.state import commands
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text import MAX_TIME_MS
 
@@ -460,9 +461,9 @@ async def _recovered_ms(store: Store, before: ArchivedLog, after: Sequence[Segme
 
 
 def wall_ms_of(item: pb.LoggedEntry) -> int:
-    """The leader's wall time in an entry, or 0 if the entry has no timestamp."""
-    stamp, _ = unstamp(Entry(item.index, item.term, EntryKind(item.kind), item.data))
-    return stamp.wall_ms
+    """When an entry was written, or 0 if it has no timestamp, or only repeats that of an earlier entry."""
+    stamp, command = unstamp(Entry(item.index, item.term, EntryKind(item.kind), item.data))
+    return 0 if command == commands.skip_tokens(commands.Skip.PROVISIONAL) else stamp.wall_ms
 
 
 async def _join_series(store: Store, before: ArchivedLog, after: ArchivedLog) -> ArchivedLog:

@@ -1,5 +1,8 @@
 """Estimates the wall time at which each log entry was written, rejecting outliers from wrong clocks.
 
+An entry that is dated with the cluster time (`state/entry_time.py`) needs no estimate, and keeps its time. The
+rest of this text is about the entries from before that feature level.
+
 A point-in-time restore uses this to find the last entry of a Raft group's archived log that it must replay.
 Each entry has two times (`raft/protocol/clock.py`): its leader's wall clock, which may be wrong, and the
 *group's time*, a replicated monotonic clock. Such a pair is a *sample*. Its *offset* is the wall clock minus
@@ -146,7 +149,9 @@ class EntryTimes:
     these arrays, whereas an *index* is always that of a log entry.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, exact_from: float = math.inf) -> None:
+        """`exact_from` is the first entry that is dated with the cluster time."""
+        self._exact_from = exact_from
         self._index = array("q")
         self._term = array("q")
         self._clock = array("q")  # The group's time in ms.
@@ -203,6 +208,9 @@ class EntryTimes:
                 start = len(times)
                 times.extend(wall_ms - run.error_ms for wall_ms in self._wall[start : start + run.samples])
             self._clamp_between_readings(times)
+            for position, index in enumerate(self._index):
+                if index >= self._exact_from:
+                    times[position] = self._wall[position]
         return self._cached_times
 
     def _runs(self) -> list[_Run]:

@@ -54,9 +54,11 @@ async def read_history(
     applied: SnapshotMeta,
     at_ms: int,
     is_final: bool = False,
+    has_cluster_time: bool = False,
 ) -> History:
     """Read what a restore of `at_ms` needs after `applied`, the group's last entry in the backup.
 
+    `has_cluster_time` says whether the group had reached `Feature.CLUSTER_TIME` at that entry.
     Raises Damaged if the log cannot be compared with the backup, and BackupError if the store fails.
     """
     history = History(group, applied.index, log, is_final)
@@ -65,7 +67,7 @@ async def read_history(
     part = manifest.find_group(group.gid, group.incarnation)
     if part is not None and part.clock_ms:
         anchor = Sample(applied.index, applied.term, part.clock_ms, manifest.time_ms)
-    await history.read(store, at_ms, anchor)
+    await history.read(store, at_ms, anchor, has_cluster_time)
     return history
 
 
@@ -135,13 +137,17 @@ class History:
 
     # ---- Reading
 
-    async def read(self, store: Store, at_ms: int, backup_anchor: Sample | None) -> None:
+    async def read(
+        self, store: Store, at_ms: int, backup_anchor: Sample | None, has_cluster_time: bool
+    ) -> None:
         """Prepare `cutoff` for the times within `TOLERANCE_MS` of `at_ms`. Raises BackupError."""
         earliest_ms, latest_ms = at_ms - TOLERANCE_MS, at_ms + TOLERANCE_MS
         watermark, end_anchor = self._watermark, None
         if watermark is not None and watermark.clock_ms:
             end_anchor = Sample(watermark.last_index, watermark.term, watermark.clock_ms, watermark.time_ms)
         samples = LogSamples(latest_ms, backup_anchor, end_anchor)
+        if has_cluster_time:
+            samples.exact_from = self.after + 1
         self.segments = await self._scan(store, samples, to_end=self._is_at_end(latest_ms))
         self._has_later_entry = samples.has_passed_target
         # The samples that were kept locate the time only roughly, so all entries there are added. That may
@@ -166,6 +172,7 @@ class History:
         async with aclosing(reads):
             async for segment, result in reads:
                 if not isinstance(result, BackupError):
+                    samples.find_cluster_time(result.entries)
                     samples.add_readings(result.readings)
                     for sample in samples_in(result.entries, last):
                         samples.add(sample)

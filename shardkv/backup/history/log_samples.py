@@ -9,13 +9,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from math import inf
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.history.entry_times import JITTER_MS, TOLERANCE_MS, EntryTimes, Reading
-from shardkv.raft.machine import unstamp
+from shardkv.raft.machine import STAMP, unstamp
 from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, Term
+from shardkv.state.entry_time import starts_cluster_time
 
 # This many samples are kept on each side of a change, and are read beyond the target time. They let the
 # estimate tell a lasting change of the offset from a few wrong timestamps.
@@ -56,6 +58,7 @@ class LogSamples:
         self._watermark = watermark
         newest_anchor = watermark or backup
         self._anchor_offset_ms = newest_anchor.offset_ms if newest_anchor else 0
+        self.exact_from: float = inf  # The first entry that is dated with the cluster time.
         self._kept: set[Sample] = set()
         self._readings: list[Reading] = []
         self._recent: deque[Sample] = deque(maxlen=CONTEXT_SAMPLES)
@@ -83,6 +86,13 @@ class LogSamples:
             if self._backup is None or each.majority_ms >= self._backup.wall_ms:
                 self._readings.append(Reading(each.term, each.clock_ms, each.wall_ms, each.majority_ms))
 
+    def find_cluster_time(self, entries: Iterable[pb.LoggedEntry]) -> None:
+        """Look for the entry with which the cluster time begins, before the samples of these entries."""
+        if self.exact_from == inf:
+            commands = (each for each in entries if each.kind == EntryKind.COMMAND)
+            rises = (each for each in commands if starts_cluster_time(each.data[STAMP.size : STAMP.size + 2]))
+            self.exact_from = next((each.index for each in rises), inf)
+
     def keep(self, samples: Iterable[Sample]) -> None:
         """Add samples in any order, and drop none of them."""
         self._kept.update(samples)
@@ -94,6 +104,8 @@ class LogSamples:
         It is not enough that the group's time has passed `until_ms`: the estimate would trust a wrong clock
         whose contradiction was left unread.
         """
+        if sample.entry >= self.exact_from:
+            return sample.wall_ms > self._until_ms  # The cluster time never falls.
         # The group's time slews towards a clock that stays ahead, so then only a reading shows the error.
         reading = self._readings[-1] if self._readings else None
         ahead_ms = max(0, reading.error_ms) if reading else 0
@@ -121,7 +133,7 @@ class LogSamples:
 
     def estimate(self) -> EntryTimes:
         """Date the samples that were kept."""
-        times = EntryTimes()
+        times = EntryTimes(self.exact_from)
         if self._backup is not None:
             times.anchor(self._backup.clock_ms, self._backup.wall_ms)
         # The watermark's anchor must be added in log order, right after the watermark's entry.

@@ -19,7 +19,6 @@ import asyncio
 import secrets
 import shutil
 import threading
-import time
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import aclosing
@@ -49,7 +48,7 @@ from shardkv.backup.restoring._layout import lay_out, wait_for_freed_space
 from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.backup.retention import catalog
-from shardkv.backup.source import Throttle
+from shardkv.backup.source import Throttle, read_cluster_time
 from shardkv.backup.stores.store import Store, log_entries
 from shardkv.raft.protocol.messages import Index
 from shardkv.shardctrler.client import ControllerClient
@@ -229,7 +228,14 @@ class Restore:
         applied = group.machine.applied
         try:
             group.history = await read_history(
-                self._store, manifest, group.name, log, applied=applied, at_ms=at_ms, is_final=is_final
+                self._store,
+                manifest,
+                group.name,
+                log,
+                applied=applied,
+                at_ms=at_ms,
+                is_final=is_final,
+                has_cluster_time=group.machine.has_cluster_time,
             )
         except Damaged as error:
             group.failure = str(error)  # This matters only if no other group holds its ranges.
@@ -428,7 +434,7 @@ class Restore:
             if prepare is not None:
                 await prepare()
             await wait_for_freed_space(controller, dialer)
-            run.max_fencing_token = self._max_fencing_token()
+            run.max_fencing_token = self._max_fencing_token(await read_cluster_time(controller, dialer))
             installer = Installer(run, self._throttle, self._on_written)
             await installer.install(data_in, ttls_in)
             if finish is not None:
@@ -440,7 +446,7 @@ class Restore:
         """Whether the restored values may have headers, which only a group with versions can read."""
         return any(group.machine.has_versions for group in self._groups.values())
 
-    def _max_fencing_token(self) -> int:
+    def _max_fencing_token(self, now_ms: int) -> int:
         """A bound above all fencing tokens and versions that the original cluster may have issued so far.
 
         It is 0 if that cluster's feature level allowed no tokens.
@@ -450,7 +456,6 @@ class Restore:
         ]
         if not machines:
             return 0
-        now_ms = int(time.time() * 1000)
         newest = max(machine.locks.token_bound for machine in machines)
         min_skip = MIN_SKIP_WITH_VERSIONS if self._has_versions else MIN_SKIP
         return token_above(newest, now_ms - self._target_ms, now_ms, min_skip)

@@ -76,9 +76,9 @@ class MigrationService(Service):
             self.catch_ups.lift(request.shard)
         with self._replica.guard_read():
             reply = await self._build_chunk(request)
-        if has_readers(self._replica):  # The reply ends with a message, and concatenated messages are merged.
-            reply += pb.PullReply(has_log_readers=True).SerializeToString()
-        return ok_reply(reply)
+        # The reply ends with a message, and concatenated messages are merged.
+        extra = pb.PullReply(has_log_readers=has_readers(self._replica), log_time_ms=self._machine.wall_ms)
+        return ok_reply(reply + extra.SerializeToString())
 
     def _is_out_of_doubt(self, request: pb.PullRequest) -> bool:
         """After `shardkv recover`: whether we have none of the shard's keys, or may act on its migration."""
@@ -161,10 +161,12 @@ class MigrationService(Service):
         if is_this_group and not self._tasks.gate.may_have_passed_on(shard, epoch):
             reply.attempt = ownership.attempt_at(shard, epoch)
             reply.given_up = has_given_up
+            reply.after_loss = epoch <= self._machine.recovered_through
             if request.restart:
                 reply.restarted = not reply.yes and await self._delete_partial_copy(shard, epoch)
             elif request.frozen:
                 self._tasks.on_source_frozen(shard, epoch, request.attempt)
+        reply.log_time_ms = self._machine.wall_ms
         return ok_reply(reply.SerializeToString())
 
     async def _apply_proposed_entries(self) -> bool:

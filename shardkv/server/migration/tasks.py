@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica, committed_voters
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.migration.departure import DepartedAddresses
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.pacing import Pacer
@@ -73,7 +74,9 @@ class LeaderTasks:
         rng: Random,
         levels: LevelUpgrader,
         options: MigrationOptions,
+        time: ClusterTime,
     ) -> None:
+        self._time = time
         self._replica, self._machine, self._options = replica, machine, options
         self._controller, self._rng, self._levels = controller, rng, levels
         self._tasks: dict[TaskKey, asyncio.Task[None]] = {}
@@ -84,7 +87,7 @@ class LeaderTasks:
         self._tracker = StallTracker(controller, self._peers, options, self._has_learned_map)
         pacer = Pacer(options, lambda: controller.max_move_rate)
         self._fetcher = ShardFetcher(
-            replica, machine, self._peers, self._tracker, pacer, options, levels, self._back_off
+            replica, machine, self._peers, self._tracker, pacer, options, levels, self._back_off, time
         )
         self.gate = RecoveryGate(replica)
         self.peer_recoveries = PeerRecoveries()
@@ -96,8 +99,9 @@ class LeaderTasks:
             controller,
             dialer,
             self._peers,
-            options,
-            self.reconcile,
+            options=options,
+            on_progress=self.reconcile,
+            time=time,
         )
 
     def reconcile(self) -> None:
@@ -251,6 +255,8 @@ class LeaderTasks:
                 await self._replica.propose(commands.claimed(incarnation, 0, error.num))
             await self._controller.changes(error.num, self._options.config_poll_seconds, CALL_SECONDS, limit=1)
         else:
+            if not self._time.has_voted:  # The controllers may have been down at the last poll.
+                await self._time.wait_for_poll()
             await self._replica.propose(commands.claimed(incarnation, num))
 
     def _unregistered_addresses(self) -> tuple[str, ...]:
@@ -319,7 +325,9 @@ class LeaderTasks:
             assert target is not None
             if descriptor.state is State.LENDING:
                 # The shard is not frozen, and the map returns it to this group.
-                await self._take_back(descriptor, epoch, is_confirmed=False)
+                await self._take_back(
+                    commands.take_back_unfrozen(shard, epoch, descriptor.attempt), shard, epoch
+                )
                 continue
             request = pb.ServesRequest(
                 shard=shard,
@@ -338,10 +346,16 @@ class LeaderTasks:
             if self.peer_recoveries.count != recoveries:
                 continue  # The target may have been recovered since it replied, and now rely on this copy.
             reply = pb.ServesReply.FromString(body or b"")
+            self._time.observe(reply.log_time_ms)
+            # Below that level, a replica of an earlier release would ignore the flag.
+            can_flag_loss = self._machine.has_cluster_time
+            after_loss = reply.after_loss and can_flag_loss
             if reply.yes:
                 await self._replica.propose(commands.release(shard, epoch))
             elif reply.given_up and descriptor.is_returning:
-                await self._take_back(descriptor, epoch, is_confirmed=True)
+                await self._take_back(
+                    commands.take_back(shard, epoch, descriptor.attempt, after_loss), shard, epoch
+                )
             elif reply.attempt > request.attempt:
                 log.warning(
                     "shard %d (configuration %d): group %d at %s cannot take the shard now, "
@@ -351,23 +365,24 @@ class LeaderTasks:
                     target.gid,
                     ", ".join(target.addresses),
                 )
-                await self._replica.propose(commands.thaw(shard, epoch, reply.attempt))
+                await self._replica.propose(commands.thaw(shard, epoch, reply.attempt, after_loss))
             else:
                 reason = StallReason.OTHER_GROUP if reply.other_group else StallReason.NOT_SERVING
                 self._tracker.record_peer(
                     descriptor, StallReason.UNREACHABLE if body is None else reason, reply.incarnation
                 )
                 if descriptor.is_returning and await self._tracker.is_peer_lost(descriptor):
-                    await self._take_back(descriptor, epoch, is_confirmed=True)
+                    await self._take_back(
+                        commands.take_back(shard, epoch, descriptor.attempt, can_flag_loss), shard, epoch
+                    )
                     continue
                 if body is not None:  # Perhaps only the replica that replied lags behind.
                     self._peers.try_another(target.gid, target.addresses)
                 backoff = await self._back_off(backoff)
 
-    async def _take_back(self, descriptor: ShardDescriptor, epoch: int, is_confirmed: bool) -> None:
-        command = commands.take_back if is_confirmed else commands.take_back_unfrozen
-        await self._replica.propose(command(descriptor.shard, epoch, descriptor.attempt))
-        await self._prove_takeover(descriptor.shard, epoch)
+    async def _take_back(self, command: bytes, shard: int, epoch: int) -> None:
+        await self._replica.propose(command)
+        await self._prove_takeover(shard, epoch)
 
     def _releasable(self, shard: int, epoch: int) -> ShardDescriptor | None:
         """The descriptor of an outgoing shard, if it is frozen or a later configuration cancelled the move."""

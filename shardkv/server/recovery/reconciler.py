@@ -27,6 +27,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.membership.reconfigure import end_recovery
 from shardkv.raft.protocol.membership import majority
 from shardkv.raft.replica import Replica
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.recovery.doubts import (
@@ -96,6 +97,7 @@ class Reconciler:
     peers: PeerClient
     options: MigrationOptions
     on_progress: Callable[[], None]  # It starts the tasks of the migrations that are no longer held back.
+    time: ClusterTime
     _found: _Findings = field(default_factory=_Findings)
 
     def reset(self) -> None:
@@ -149,6 +151,11 @@ class Reconciler:
             if newer and not is_replaced:
                 return  # The map may have been rebuilt during the call, with migrations that `config` lacks.
             self._found.horizon = config.num
+        if self.machine.has_cluster_time and not self.machine.recovered_through:
+            # `shardkv recover` has only its own machine's clock, so it has left the new floors to this leader.
+            if not self.time.has_voted:
+                return
+            await self.replica.propose(commands.skip_tokens(commands.Skip.FINAL))
         if self.gate.may_be_outdated:
             await self._confirm_takeovers(config)
         if self.gate.may_be_outdated:

@@ -7,6 +7,7 @@ from math import inf
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.history import needed_until_ms
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.snapshots.store import SnapshotStore
@@ -85,8 +86,9 @@ class GroupReportService(Service):
         views: Views,
         snapshots: SnapshotStore,
         archiver: ArchiverPosition,
+        time: ClusterTime,
     ) -> None:
-        self._replica, self._machine = replica, machine
+        self._replica, self._machine, self._time = replica, machine, time
         self._views, self._snapshots, self._archiver = views, snapshots, archiver
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -94,11 +96,12 @@ class GroupReportService(Service):
 
     async def _on_report(self, payload: bytes) -> bytes:
         has_readers = bool(len(self._views) or self._snapshots.open)
-        return ok_reply(await report_group(self._replica, self._machine, has_readers, self._archiver))
+        now_ms = self._time.now_ms()
+        return ok_reply(await report_group(self._replica, self._machine, has_readers, self._archiver, now_ms))
 
 
 async def report_group(
-    replica: Replica, machine: ShardMachine, has_readers: bool, archiver: ArchiverPosition
+    replica: Replica, machine: ShardMachine, has_readers: bool, archiver: ArchiverPosition, now_ms: int
 ) -> bytes:
     """The encoded report. `has_readers` says whether read snapshots or views are open. Raises RaftError."""
     report = await report_members(replica, machine.gid, machine.level)
@@ -109,5 +112,5 @@ async def report_group(
     report.config_num = machine.ownership.config_num
     report.archived_index = archiver.index
     report.is_in_use = has_readers or bool(active)
-    report.retained_until_ms = needed_until_ms(replica, machine)
+    report.retained_until_ms = needed_until_ms(replica, machine, now_ms)
     return report.SerializeToString()

@@ -14,6 +14,7 @@ from functools import partial
 
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.expiry.throttle import ExpiryMeter
 from shardkv.server.lock_queues import LockQueues
 from shardkv.server.migration.catch_up import CatchUpMeter
@@ -33,6 +34,7 @@ from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.causality import HAS_TIME, unpack_seen_time, with_log_time
 from shardkv.wire.kv.features import FRAME_VERSIONS, Feature
 from shardkv.wire.kv.frames import (
     VERSION,
@@ -70,10 +72,11 @@ class WritePath(Service):
         backlog: WriteBacklog,
         catch_ups: CatchUpMeter,
         gate: RecoveryGate,
+        time: ClusterTime,
     ) -> None:
         self._replica, self._machine, self._limits, self._levels = replica, machine, limits, levels
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
-        self._backlog, self._gate = backlog, gate
+        self._backlog, self._gate, self._time = backlog, gate, time
         self._now = asyncio.get_running_loop().time
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
@@ -115,6 +118,14 @@ class WritePath(Service):
         if self.submit(frame, partial(resolve_future, batched)):
             return await batched
         header = frames.check_frame(frame, frames.WRITE, self._limits)
+        if header.config_num < HAS_TIME:
+            return await self._write_alone(frame, header)
+        self._time.observe(unpack_seen_time(header.config_num, self._time.now_ms()))
+        reply = await self._write_alone(frame, header)
+        return with_log_time(reply, self._machine.wall_ms)
+
+    async def _write_alone(self, frame: bytes, header: FrameHeader) -> bytes:
+        """Write a well-formed frame that has not joined a batch."""
         if len(frame) >= LARGE_FRAME_BYTES and self._replica.is_leader:
             age = (self._replica.now_ms() - header.issued_ms) / 1000
             return await self.large_writes.write(frame, age, partial(self._admit, frame, header))
@@ -233,6 +244,8 @@ class WritePath(Service):
 
     async def _commit(self, frame: bytes, header: FrameHeader) -> bytes:
         """Propose a frame after the transactions with priority on its keys (`turns.py`), and time it."""
+        if self._time.is_in_doubt():
+            await self._time.wait_for_poll()
         if self.turns.guarded:
             await self.turns.wait_for_guards(frame)
         self._gate.check()

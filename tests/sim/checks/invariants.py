@@ -19,6 +19,7 @@ from shardkv.shardctrler.server import BENCHMARK_ENDED
 from shardkv.shardctrler.shard_map import Config
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
+from tests.sim.checks.entry_times import check_never_falls
 from tests.sim.checks.hand_overs import HandOvers
 from tests.sim.checks.twins import Twins
 
@@ -106,6 +107,8 @@ class Invariants:
                 first = history.setdefault(entry.index, applied)
                 assert first == applied, f"group {gid} applied two entries at {entry.index}"
             assert entries[0].index == machine.applied.index + 1, "an entry was skipped or applied twice"
+            if isinstance(machine, ShardMachine):
+                check_never_falls(machine, entries)
             replies = apply(entries)
             assert machine.applied.index == entries[-1].index
             if not is_current():

@@ -51,7 +51,8 @@ class Survivor:
         """Give the survivor an entry that the others never get, as if it had been a leader that was cut off."""
         recover_image(self.disk)
         wal, log = await open_wal(self.disk.open(), self.disk.rng)
-        stamp = STAMP.pack(self._world.of(self._process.gid)[0].raft.machine.clock_ms, 0)
+        machine = self._world.of(self._process.gid)[0].raft.machine
+        stamp = STAMP.pack(machine.clock_ms, machine.wall_ms if isinstance(machine, ShardMachine) else 0)
         entry = Entry(log.last_index + 1, log.hard_state.term, EntryKind.COMMAND, stamp + command)
         await wal.append(log.hard_state, [entry])
         wal.close()
