@@ -59,7 +59,10 @@ class ForeignCopies:
         self, statuses: Collection[ReplicaStatus], leaders: Iterable[ReplicaStatus], config: Config
     ) -> None:
         """`statuses` show only such copies. `leaders` show what the groups serve, and may be older."""
-        self._copies = list(_copies_in((each for each in statuses if not each.may_be_outdated), config))
+        # A copy from a change after `config` must wait for the next round. The group would skip its own
+        # migration and serve an empty shard, because it has not learned that the keys leave again.
+        reliable = _copies_in((each for each in statuses if not each.may_be_outdated), config)
+        self._copies = [copy for copy in reliable if copy.recency <= (config.num, True)]
         self.spans = [copy.span for copy in _copies_in(statuses, config)]
         rows = (item for status in statuses for item in status.shards.items())
         # An older server, or one with very long keys, reports only the ids of its migrating shards.
