@@ -10,6 +10,7 @@ import asyncio
 import os
 import random
 import time
+from contextlib import nullcontext
 from math import inf
 from unittest import mock
 
@@ -104,6 +105,7 @@ class SimulatedCluster(Cluster):
             "time.sleep": lambda seconds: self.wait(asyncio.sleep(seconds)),
             "random._urandom": rng.randbytes,
             "random.Random.__init__": lambda new, x=None: seed(new, rng.random() if x is None else x),
+            "shardkv.cli.restore_options.start_cleaner": nullcontext,  # It would be a real process.
         }
         for name, replacement in replacements.items():
             self.stack.enter_context(mock.patch(name, replacement))
