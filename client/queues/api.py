@@ -221,7 +221,7 @@ class AsyncQueue(Generic[ValueT]):
                 f"expires must exceed the delay of {delay_seconds:g} s, or the job could never run"
             )
         clock = self._clerk._job_clock
-        job_id = clock.new_id()
+        job_id = clock.new_id(is_delayed=delay_seconds > 0)
         key = self._keys.jobs.key(clock.due_ns(delay_seconds), job_id)
         if within is None:
             await self._clerk.put(key, data, ttl=expires, timeout=timeout)

@@ -6,6 +6,8 @@ import time
 from itertools import count
 from random import Random
 
+from shardkv.client.queues.keys import DELAYED_SUFFIX
+
 NS_PER_SECOND = 1_000_000_000
 # If the time of day is set back by up to this much, due times stand still meanwhile, so that the order holds.
 # A larger step corrects a wrong clock, which must not delay all later jobs of this producer.
@@ -48,6 +50,8 @@ class JobClock:
             return 0.0
         return (due_ns - wall_time_ns()) / NS_PER_SECOND
 
-    def new_id(self) -> str:
+    def new_id(self, is_delayed: bool = False) -> str:
+        """Return an id that ends in `DELAYED_SUFFIX` exactly if the job is delayed."""
         sequence = next(self._sequence) % (1 << 32)
-        return f"{sequence:08x}{self._rng.getrandbits(48):012x}"
+        job_id = f"{sequence:08x}{self._rng.getrandbits(48) & ~1:012x}"  # Its last digit is even.
+        return job_id[: -len(DELAYED_SUFFIX)] + DELAYED_SUFFIX if is_delayed else job_id

@@ -24,6 +24,9 @@ from typing import NamedTuple
 DUE_DIGITS = 16
 ID_DIGITS = 20
 POSITION_DIGITS = DUE_DIGITS + ID_DIGITS
+# The end of the id of a job that was put with a delay. It has several digits, because those of the jobs that
+# 0.17 has put are random. The last one must be odd.
+DELAYED_SUFFIX = "de1"
 
 _POSITION_AND_PART = re.compile(rb"[0-9a-f]{%d}(|/c|/n)" % POSITION_DIGITS)
 _STAMP = re.compile(rb"(\d{1,9}) ")
@@ -98,6 +101,10 @@ def due_ns_of(job: bytes) -> int:
 
 def id_of(job: bytes) -> str:
     return job[-ID_DIGITS:].decode()
+
+
+def was_delayed(job: bytes) -> bool:
+    return job.endswith(DELAYED_SUFFIX.encode())
 
 
 def new_stamp(attempts: int, rng: Random) -> bytes:

@@ -11,8 +11,7 @@ A scan normally begins at the head, so it finds the oldest free jobs. That is co
 emptied shards come first. Scans then begin at a *cursor*, and *rewind* to the head only a few times per TTL.
 The cursor never passes a position at which no job was seen, so one producer's next job lies ahead of it. But a
 retried or delayed job can move the cursor past a job that commits late. So before a new job that follows only
-retried ones is returned, their stretch is scanned again. A delayed job looks like any new one, so a job that it
-has hidden waits for the next rewind.
+such jobs is returned, their stretch is scanned again.
 
 An idle worker watches the jobs that are due soon. The watch stays open between calls, because opening one
 costs more than a scan. Several idle workers take turns to watch (`turns.py`). The others *stand by*: they
@@ -37,7 +36,7 @@ from math import inf
 from shardkv.client._async.driver import try_acquire
 from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.clock import NS_PER_SECOND
-from shardkv.client.queues.keys import JobRange, Part, due_ns_of
+from shardkv.client.queues.keys import JobRange, Part, due_ns_of, was_delayed
 from shardkv.client.queues.options import SEARCH
 from shardkv.client.queues.store import JobScan, ListedJob, Store
 from shardkv.client.queues.turns import Turns
@@ -75,8 +74,8 @@ class Search:
         self._uses_cursor = False
         self._rewind_at = -inf  # The loop's time of the next scan from the head. At -inf, it is due at once.
         self._claims_at_head = 0  # The number of claimed jobs that the last scan from the head has passed.
-        self._last_new_job = jobs.start  # The last job that a scan has found before its first attempt.
-        self._is_after_retry = False  # Whether a scan has found a job with an earlier attempt since then.
+        self._last_new_job = jobs.start  # The last job that a scan has found, of those that are in turn.
+        self._may_have_passed_jobs = False  # Whether a scan has found a retried or delayed job since then.
         # The loop's time at which a job may become free. A scan resets it before it begins, so that a hint that
         # arrives during the scan is kept.
         self._hint_at = -inf
@@ -109,13 +108,13 @@ class Search:
         except BaseException:
             self.rewind()  # Other callers may have relied on this scan.
             raise
-        new_jobs = [job.key for job in result.free if not job.has_stamp]
-        if new_jobs and self._is_after_retry and start > self._last_new_job:
-            self._cursor, self._is_after_retry = self._last_new_job, False
+        new_jobs = [job.key for job in result.free if not _is_out_of_turn(job)]
+        if new_jobs and self._may_have_passed_jobs and start > self._last_new_job:
+            self._cursor, self._may_have_passed_jobs = self._last_new_job, False
             return await self.find(wanted, is_skipped, timeout)
         if result.free:
             self._last_new_job = new_jobs[-1] if new_jobs else self._last_new_job
-            self._is_after_retry = result.free[-1].has_stamp
+            self._may_have_passed_jobs = _is_out_of_turn(result.free[-1])
         if is_rewind:
             self._claims_at_head = result.claimed
             self._uses_cursor = result.claimed > SEARCH.few_claims or scan.has_crossed_empty_shard
@@ -272,6 +271,11 @@ class Search:
         if self._uses_cursor and oldest < self._cursor:
             self.rewind()
         self._hint(self._loop_time_of(due_ns_of(oldest)))
+
+
+def _is_out_of_turn(job: ListedJob) -> bool:
+    """Whether a job's position says nothing about the jobs that were put before that time."""
+    return job.has_stamp or was_delayed(job.key)
 
 
 async def _read_due_jobs(scan: JobScan, wanted: int, is_skipped: JobFilter, now_ns: int) -> ScanResult:

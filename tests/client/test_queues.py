@@ -715,19 +715,19 @@ async def test_a_purge_during_a_take_keeps_later_jobs_in_order(world: World) -> 
 
 
 @pytest.mark.parametrize(
-    ("running", "commit_seconds", "other_job", "is_overtaken"),
+    ("running", "commit_seconds", "other_job"),
     cases(
         [
-            (65, 0.4, "retried", False),
-            (65, 0.4, "delayed", True),
-            (64, 0.4, "delayed", False),
-            (65, 0.2, "delayed", False),
-            (65, 0.4, None, False),
+            (65, 0.4, "retried"),
+            (65, 0.4, "delayed"),
+            (64, 0.4, "delayed"),
+            (65, 0.2, "delayed"),
+            (65, 0.4, None),
         ],
         fast=2,
     ),
 )
-def test_only_a_late_job_behind_a_delayed_one_is_overtaken(running, commit_seconds, other_job, is_overtaken):
+def test_a_job_that_commits_late_is_not_overtaken(running, commit_seconds, other_job):
     @in_small_world
     async def scenario(world: World) -> None:
         clerk = world.clerk()
@@ -751,7 +751,7 @@ def test_only_a_late_job_behind_a_delayed_one_is_overtaken(running, commit_secon
         await producer.put("second")
 
         jobs = await queue.take() + await queue.take(wait=20 / 5)
-        assert payloads(jobs) == ([b"second", b"first"] if is_overtaken else [b"first", b"second"])
+        assert payloads(jobs) == [b"first", b"second"]
 
     scenario()
 

@@ -60,7 +60,7 @@ def a_lone_worker_picks_jobs_at_random(patch: pytest.MonkeyPatch) -> None:
 
 
 def jobs_with_equal_due_times_have_no_order(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(JobClock, "new_id", lambda self: f"{self._rng.getrandbits(80):020x}")
+    patch.setattr(JobClock, "new_id", lambda self, is_delayed: f"{self._rng.getrandbits(80):020x}")
 
 
 def a_retry_drops_the_job(patch: pytest.MonkeyPatch) -> None:
