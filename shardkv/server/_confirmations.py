@@ -3,8 +3,9 @@
 A clerk takes a *plain* update, which has a cursor and no new segments, as a confirmation. It may do so if
 
 1. the update reaches the last entry that the replica has applied (`watching.py` ensures that),
-2. the replica has passed a read barrier since the reply became due, and
-3. the group still serves the keys. The target of a frozen shard may already accept writes.
+2. the replica has passed a read barrier since the reply became due,
+3. the group still serves the keys, because the target of a frozen shard may already accept writes, and
+4. no transaction that writes one of the keys has been prepared for long. Other groups may have applied it.
 
 No replica can prove the second condition alone. A follower or a learner may lag although it makes progress, and
 a leader may be deposed, or slow to apply. To deliver changes without a confirmation, an update names its own
@@ -28,6 +29,7 @@ from shardkv.raft.monitoring.stall import STALL_SECONDS
 from shardkv.raft.replica import Replica
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Ownership, State
+from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.watches import WatchSegment, WatchUpdate
 from shardkv.wire.util import platform
@@ -45,6 +47,9 @@ AGE_STEP_MS = 50  # A proof's age is rounded up to a multiple of this, so that p
 # poll's other segments.
 FROZEN_HOLD_SECONDS = 0.1
 FROZEN_POLLS_PER_SECOND = 1000
+# The keys that a transaction writes count as frozen once it has been prepared for this long.
+UNRESOLVED_SECONDS = 0.5
+UNRESOLVED_CHECK_SECONDS = 0.25  # A check visits every participant, so polls share its result for this long.
 
 
 def is_plain(update: WatchUpdate) -> bool:
@@ -61,6 +66,40 @@ def aligned_deadline(now: float, seconds: float) -> float:
     return (now + seconds) // step * step
 
 
+class UnresolvedWrites:
+    """The keys of the transactions that this replica has seen prepared for `UNRESOLVED_SECONDS`."""
+
+    def __init__(self, machine: ShardMachine) -> None:
+        self._machine = machine
+        self._checked_at = -inf
+        # A participant is named by its shard, its session and its number.
+        self._first_seen: dict[tuple[int, bytes, int], float] = {}
+        self._overdue: set[tuple[int, bytes, int]] = set()
+        self._keys = KeyRanges.of([])
+
+    def overlaps(self, segment: WatchSegment) -> bool:
+        now = platform.boot_time()
+        if now - self._checked_at >= UNRESOLVED_CHECK_SECONDS:
+            self._check(now)
+        return bool(self._overdue) and any(self._keys.overlaps(*span) for span in segment.ranges)
+
+    def _check(self, now: float) -> None:
+        self._checked_at = now
+        by_shard = self._machine.participants.by_shard
+        prepared = [
+            (shard, session, number)
+            for shard, participants in by_shard.items()
+            for session, number, state in participants.states()
+            if state is PREPARED
+        ]
+        self._first_seen = {name: self._first_seen.get(name, now) for name in prepared}
+        overdue = {name for name, seen_at in self._first_seen.items() if now - seen_at >= UNRESOLVED_SECONDS}
+        if overdue != self._overdue:
+            self._overdue = overdue
+            found = filter(None, (by_shard[shard].find(session, number) for shard, session, number in overdue))
+            self._keys = KeyRanges.of((key, key + b"\0") for each in found for key in each.writes)
+
+
 class Confirmations:
     """Checks the conditions for a confirmation at one replica."""
 
@@ -69,6 +108,7 @@ class Confirmations:
         self._served = self._frozen = KeyRanges.of([])
         # The state from which those two were computed. Only a step or a snapshot changes them.
         self._computed_for: tuple[Ownership, int] | None = None
+        self._unresolved = UnresolvedWrites(machine)
         self._proved_at = -inf  # The `boot_time` at which the last successful barrier began.
         self._is_barrier_slow = False  # Whether the last barrier has succeeded, but slowly.
         self._renewal: asyncio.Task[bool] | None = None  # It passes a barrier in the background.
@@ -109,7 +149,8 @@ class Confirmations:
 
     def is_any_frozen(self, segments: Sequence[WatchSegment]) -> bool:
         self._update_ranges()
-        return bool(self._frozen) and any(map(self._has_frozen_keys, segments))
+        has_frozen = bool(self._frozen) and any(map(self._has_frozen_keys, segments))
+        return has_frozen or any(map(self._unresolved.overlaps, segments))
 
     def min_hold_seconds(self, segments: Sequence[WatchSegment], frozen_polls: int) -> float:
         """How long a poll without changes must wait, even if its watcher has asked for less."""
@@ -123,10 +164,10 @@ class Confirmations:
             return update
         self._update_ranges()
         is_served = all(self._served.covers(*span) for span in segment.ranges)
-        if is_current and is_served:
+        if is_current and is_served and not self._unresolved.overlaps(segment):
             return update
         # A reassignment drops keys without an event in the change buffer. A listing finds their new owner.
-        is_dropped = is_current and not self._has_frozen_keys(segment)
+        is_dropped = is_current and not is_served and not self._has_frozen_keys(segment)
         successor = WatchSegment(segment.ranges, None if is_dropped else update.cursor, self._machine.gid)
         return replace(update, segments=(successor,))
 
