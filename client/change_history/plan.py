@@ -17,7 +17,7 @@ A change must preserve these invariants. `tests/client/test_change_history_plan.
 of two-phase commit, and `tests/server/test_history_trail.py` in simulated clusters.
 
 1. A plan includes all writes of each transaction that was acknowledged before the planning began.
-2. Its cut is consistent, unless a snapshot was needed and could not be taken, as on a full disk.
+2. Its cut is consistent. Without a snapshot, as on a full disk, the surveys are repeated until the timeout.
 3. The cut leaves no hole in a key's changes. If a migration completes around a snapshot, the planning restarts.
 4. A snapshot pauses writes, so it is taken only if the surveys find a prepared transaction, or if several
    groups serve the keys and their summaries change.
@@ -31,12 +31,12 @@ can close a gap. And servers of 0.8 send no summaries, so all their logs are rea
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import NamedTuple
 
 from shardkv.client.change_history.survey import NoSummary, Survey, Trail
-from shardkv.client.errors import ShardKVError
+from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.client.snapshots.coordinator import MIGRATING, SnapshotCoordinator, close_snapshot
 from shardkv.shardctrler.shard_map import Config, Gid
@@ -50,6 +50,18 @@ class Plan(NamedTuple):
     requests: dict[Gid, HistoryRequest]  # The request for the first page of each log.
     gaps: dict[Gid, int]  # See `Trail.gaps`.
     leaving: frozenset[Gid] = frozenset()  # See `Trail.leaving`.
+
+
+class _NoSnapshot(Retriable):
+    """The keys kept changing, and no snapshot of them could be taken."""
+
+    def __init__(self, error: ShardKVError) -> None:
+        super().__init__(str(error))
+        self._error = error
+
+    def as_timeout(self, subject: str) -> ShardKVError:
+        self._error.add_note(f"{subject}, because keys that keep changing can be listed only with a snapshot")
+        return self._error
 
 
 class HistoryPlanner:
@@ -88,34 +100,52 @@ class HistoryPlanner:
 
     async def _find_cut(self, first: Trail) -> tuple[Trail, dict[Gid, int]]:
         """Return the trail to list, and the last entries of those logs that must end before their summaries."""
-        if not _preparing(first):
-            if len(_tails(first)) <= 1:  # One group's summary describes a single instant.
-                return first, {}
-            second = await self._follow_trail()
-            if not _preparing(second) and _tails(second) == _tails(first):
-                return second, {}
-        ends = await self._snapshot_indexes()
+        if (stable := await self._double_collect(first)) is not None:
+            return stable, {}
+        try:
+            ends = await self._snapshot_indexes()
+        except ShardKVError as error:
+            return await self._wait_for_quiet(error), {}
         last = await self._follow_trail()
         if _migrations(last) - _migrations(first):  # The cut may lack a group, or a key's last changes there.
             raise Retriable(MIGRATING)
-        # Without a snapshot, the listing still has all of each transaction that was acknowledged before it.
-        preparing = _preparing(last)
-        if not ends and preparing:
+        return last, ends
+
+    async def _wait_for_quiet(self, snapshot_error: ShardKVError) -> Trail:
+        """Repeat the double collect until a snapshot is worth another try. Raises Retriable then."""
+        retries = self._calls.retries(min(self._deadline, self._calls.now() + SNAPSHOT_SECONDS))
+        last: Trail | None = None
+        with suppress(DeadlineExceeded):  # The snapshot's error says more about the cause.
+            while last is None or await retries.pause():
+                last = await self._follow_trail()
+                if (stable := await self._double_collect(last)) is not None:
+                    return stable
+        if (
+            last is not None
+            and (preparing := _preparing(last))
+            and isinstance(snapshot_error, DeadlineExceeded)
+        ):
             raise Retriable(
                 f"group {preparing[0]} has an unresolved transaction on these keys, which may be "
                 "committed (`shardkv status` shows what it waits for)"
             )
-        return last, ends
+        raise _NoSnapshot(snapshot_error)
+
+    async def _double_collect(self, first: Trail) -> Trail | None:
+        """Return a trail whose logs end at a consistent cut, if surveys alone can prove that."""
+        if _preparing(first):
+            return None
+        if len(_tails(first)) <= 1:  # One group's summary describes a single instant.
+            return first
+        second = await self._follow_trail()
+        return second if not _preparing(second) and _tails(second) == _tails(first) else None
 
     async def _snapshot_indexes(self) -> dict[Gid, int]:
-        """The entries at which the groups open a snapshot of the keys. Empty if they cannot."""
+        """The entries at which the groups open a snapshot of the keys. Raises ShardKVError."""
         calls = self._calls
         remaining = self._deadline - calls.now()
         deadline = calls.now() + min(SNAPSHOT_SECONDS, remaining / 2)
-        try:
-            snapshot = await SnapshotCoordinator(calls, deadline).take(KeyRanges.of([self._request.span]))
-        except ShardKVError:
-            return {}
+        snapshot = await SnapshotCoordinator(calls, deadline).take(KeyRanges.of([self._request.span]))
         indexes = {part.gid: part.log_index for part in snapshot.parts}
         clean_up = calls.start_clean_up(partial(close_snapshot, calls, snapshot.id, indexes))
         await asyncio.wait([clean_up], timeout=self._deadline - calls.now())

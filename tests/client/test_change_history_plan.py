@@ -58,7 +58,11 @@ class Planning:
     async def requests(self, timeout=10.0):
         async def close_snapshot(*_): ...
 
-        calls = SimpleNamespace(now=lambda: 0.0, start_clean_up=lambda work: asyncio.create_task(work()))
+        calls = SimpleNamespace(
+            now=lambda: 0.0,
+            retries=lambda deadline: SimpleNamespace(pause=mock.AsyncMock(side_effect=[True, False])),
+            start_clean_up=lambda work: asyncio.create_task(work()),
+        )
         planner = HistoryPlanner(calls, Config(groups={1: None}), REQUEST, timeout)
         with mock.patch.multiple(
             history_plan,
@@ -136,7 +140,7 @@ class Groups:
 
 
 @in_virtual_time
-async def test_a_plan_has_each_acknowledged_transaction_and_divides_none_if_snapshots_work():
+async def test_a_plan_has_each_acknowledged_transaction_and_divides_none():
     planning = Planning(lambda: groups.survey(), lambda: groups.snapshot())
     for seed in range(500):
         groups = Groups(Random(seed))
@@ -149,7 +153,7 @@ async def test_a_plan_has_each_acknowledged_transaction_and_divides_none_if_snap
             continue
         for each in groups.transactions:
             listed = [gid for gid, index in each.logged_at.items() if index <= requests[gid].through]
-            if each in acknowledged or (listed and not groups.has_snapshot_failed):
+            if each in acknowledged or listed:
                 assert listed == each.groups, seed
 
 

@@ -60,20 +60,23 @@ async def test_a_stuck_transaction_fails_only_the_history_of_its_own_keys(world)
 
 
 @three_groups
-async def test_busy_keys_are_listed_although_no_snapshot_can_be_taken(world):
+async def test_without_a_snapshot_keys_are_listed_only_once_they_are_quiet(world):
     clerk, since = await begin(world)
     read_page = history_survey.read_page
 
     async def write_first(*arguments):
-        await clerk.put("a", "1")
+        if asyncio.get_running_loop().time() < quiet_at:
+            await clerk.put("a", "1")
         return await read_page(*arguments)
 
+    quiet_at = asyncio.get_running_loop().time() + 3
     with (
         mock.patch.object(history_survey, "read_page", write_first),
-        mock.patch.object(history_plan.SnapshotCoordinator, "take", side_effect=OutOfSpace("full")) as take,
+        mock.patch.object(history_plan.SnapshotCoordinator, "take", side_effect=OutOfSpace("full")),
     ):
-        assert await values(clerk, "", since, timeout=2)
-    take.assert_called_once()
+        with pytest.raises(OutOfSpace, match="full"):
+            await values(clerk, "", since, timeout=2)
+        assert await values(clerk, "", since, timeout=4)
 
 
 @pytest.mark.costly
