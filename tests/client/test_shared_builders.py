@@ -135,3 +135,17 @@ def test_a_discarded_builder_accepts_writes_and_sends_nothing(clerk):
     with pytest.raises(TransactionClosed):
         builder.commit()
     assert clerk.get("a") is None
+
+
+def test_a_write_during_the_end_of_a_batchs_block_is_applied_or_raises(clerk):
+    def scenario(switch, key):
+        batch, expected = clerk.batch().__enter__(), b"1"
+        batch.incr(key)
+        with suppress(TransactionClosed):
+            switch.run(lambda: batch.incr(key), lambda: batch.__exit__(None, None, None))
+            expected = b"2"
+        if not switch.has_happened:
+            batch.__exit__(None, None, None)
+        assert clerk.get(key) == expected
+
+    at_every_point(scenario)

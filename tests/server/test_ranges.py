@@ -23,6 +23,7 @@ from shardkv.client import (
     DeadlineExceeded,
     OutcomeUnknown,
     PartlyDeleted,
+    TransactionClosed,
     requests,
 )
 from shardkv.client.requests import OnProgress
@@ -85,17 +86,22 @@ async def test_calls_are_convenient_and_mistakes_raise_at_once(group: OneGroup, 
 
 
 @against_one_group
-async def test_a_batch_warns_of_writes_after_its_block_unless_it_runs_again(group, clerk):
+async def test_a_batch_rejects_writes_after_its_block_and_warns_of_unsent_ones(group, clerk):
     async with clerk.batch() as batch:
         pass
-    batch.put("k", "1")
-    await batch.execute()
-    batch.put("k", "2")
     async with batch:
+        batch.put("k", "1")
+        await batch.execute()
+        batch.put("k", "2")
         batch.append("k", "3")
     assert group.value(b"k") == b"23"
     async with clerk.batch() as batch:
         pass
+    with pytest.raises(TransactionClosed, match="the block of this batch has ended"):
+        batch.put("k", "late")
+    assert await batch.execute() == []
+    batch = clerk.batch()
+    await batch.execute()
     batch.put("k", "late")
     with pytest.warns(RuntimeWarning, match="never sent 1 of its writes, because they were added after"):
         del batch
