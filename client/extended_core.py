@@ -13,6 +13,7 @@ from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.core import CLOSE_SECONDS, AfterCallers, ClerkCore
 from shardkv.client.errors import ClerkClosed
 from shardkv.client.queues.clock import JobClock
+from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
 from shardkv.client.snapshots.client import SnapshotClient
 from shardkv.client.watches.manager import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
@@ -50,7 +51,9 @@ class ExtendedCore(ClerkCore):
         self._history_calls.check_open()
         deadline = self.loop.time() + timeout
         await self._wait_for_map(timeout)
-        return await pager.next_page(self._controller, self._history_calls, deadline - self.loop.time())
+        return await RestartingTask(
+            lambda: pager.next_page(self._controller, self._history_calls, deadline - self.loop.time())
+        )
 
     async def queued_watch(self, span: Span) -> WatchBuffer:
         """Start a queued watch, whose watchers are notified one at a time. The shard map must be loaded."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import astuple
+from functools import partial
 from math import inf
 
 from shardkv.client.errors import (
@@ -20,6 +21,7 @@ from shardkv.client.errors import (
     with_certificate_reason,
     with_reason,
 )
+from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.txn._part_sizes import PartsTooLarge
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
@@ -207,7 +209,7 @@ class LimitLearner:
                 unavailable = Unavailable(f"cannot learn the size limits: {error}")
                 raise with_certificate_reason(unavailable, error) from None
             addresses = [address for group in config.groups.values() for address in group.addresses]
-            reported = await self._fetch_all(addresses, deadline)
+            reported = await RestartingTask(partial(self._fetch_all, addresses, deadline))
             if reported:
                 values_by_field = zip(*map(astuple, reported), strict=True)
                 highest = [max(values) for values in values_by_field]

@@ -45,6 +45,7 @@ from shardkv.client.errors import (
 from shardkv.client.operations import LEASE_TRAFFIC, READ_TRAFFIC, WRITE_TRAFFIC, LeaseSession, Operation
 from shardkv.client.orphans import Orphans
 from shardkv.client.requests import Ttl, check_key, check_seconds, check_value, quoted, ttl_seconds
+from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.transport.certificate_rejections import CertificateSuspected, unless_rejected
 from shardkv.client.transport.router import Router
 from shardkv.client.watches.manager import Reset, WatchBuffer
@@ -461,7 +462,7 @@ class LeaseKeepAlive:
         keys = self._rng.sample(request.keys, len(request.keys))
         count = 0  # The slots that have been read.
         while batch := keys[count : 4 * count + 1]:
-            holders = await asyncio.gather(*[self.holder(key, request.timeout) for key in batch])
+            holders = await self._holders(batch, request.timeout)
             if None in holders:
                 return True
             count += len(batch)
@@ -475,11 +476,16 @@ class LeaseKeepAlive:
             raise _not_a_lock(request.keys[slot])
         if outcome is not Outcome.FIRST:
             return [request.keys[slot]] if outcome is Outcome.TURN else []
-        reads = [self.holder(key, request.timeout, ends_if_rejected=is_waiting) for key in request.keys]
-        holders = await asyncio.gather(*reads)
+        holders = await self._holders(request.keys, request.timeout, ends_if_rejected=is_waiting)
         free = [key for key, holder in zip(request.keys, holders, strict=True) if holder is None]
         self._rng.shuffle(free)
         return free
+
+    async def _holders(
+        self, keys: Sequence[bytes], timeout: float, ends_if_rejected: bool = False
+    ) -> list[Holder | None]:
+        reads = [RestartingTask(partial(self.holder, key, timeout, ends_if_rejected)) for key in keys]
+        return await asyncio.gather(*reads)
 
     async def holder(self, key: bytes, timeout: float, ends_if_rejected: bool = False) -> Holder | None:
         """Return the holder of a lock, or None if it is free.

@@ -50,9 +50,10 @@ from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.queues.keys import claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, QueueOptions
-from shardkv.client.queues.store import Store
+from shardkv.client.queues.store import Reply, Store, StoreTransaction
 from shardkv.client.requests import quoted
 from shardkv.client.runtime import forks
+from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.wire.kv.entries import WireEntry
 from shardkv.wire.util import platform
@@ -163,23 +164,48 @@ async def write_if_held(
     Those others are *lost*, and do not stop the writes for the rest. After an error, some of the writes may
     have been applied. `writes` must add no expectations, and may be called several times for one claim.
     """
-    deadline = store.loop.time() + timeout
-    lost: list[JobClaim] = []
-    for first in range(0, len(claims), JOBS_PER_COMMIT):
-        batch = list(claims[first : first + JOBS_PER_COMMIT])
-        while batch:
-            transaction = store.transaction()
-            for claim in batch:
-                claim.expect_in(transaction)
-                writes(transaction, claim)
-            if await transaction.commit(deadline - store.loop.time(), is_upkeep=True, is_renewal=is_renewal):
-                break
-            # The batch shrinks each time: the commit expects only its stamps, so `unexpected` is one of them,
-            # and `find_lost` always returns that claim.
-            newly_lost = await find_lost(store, batch, transaction.unexpected, deadline - store.loop.time())
-            lost += newly_lost
-            batch = [claim for claim in batch if claim not in newly_lost]
-    return lost
+    return await _ClaimWriter(store, claims, writes, timeout, is_renewal).run()
+
+
+class _ClaimWriter:
+    """The progress of `write_if_held`. After a cancellation, `run` continues where it has stopped.
+
+    Starting over would be wrong, because the claims that its own commit has ended would then seem lost.
+    """
+
+    def __init__(
+        self, store: Store, claims: Sequence[JobClaim], writes: ClaimWrites, timeout: float, is_renewal: bool
+    ) -> None:
+        self._store, self._writes, self._is_renewal = store, writes, is_renewal
+        self._deadline = store.loop.time() + timeout
+        self._remaining = list(claims)
+        self._lost: list[JobClaim] = []
+        self._commit: tuple[StoreTransaction, asyncio.Future[Reply]] | None = None  # That of the first batch.
+
+    async def run(self) -> list[JobClaim]:
+        while batch := self._remaining[:JOBS_PER_COMMIT]:
+            transaction, reply = self._commit = self._commit or self._submit(batch)
+            if transaction.has_held(await shielded(reply)):
+                del self._remaining[: len(batch)]
+            else:
+                # The claims shrink each time: the commit expects only its stamps, so `unexpected` is one of
+                # them, and `find_lost` always returns that claim.
+                lost = await find_lost(self._store, batch, transaction.unexpected, self._seconds_left)
+                self._lost += lost
+                self._remaining[: len(batch)] = [claim for claim in batch if claim not in lost]
+            self._commit = None
+        return self._lost
+
+    @property
+    def _seconds_left(self) -> float:
+        return self._deadline - self._store.loop.time()
+
+    def _submit(self, batch: Sequence[JobClaim]) -> tuple[StoreTransaction, asyncio.Future[Reply]]:
+        transaction = self._store.transaction()
+        for claim in batch:
+            claim.expect_in(transaction)
+            self._writes(transaction, claim)
+        return transaction, transaction.submit(self._seconds_left, is_upkeep=True, is_renewal=self._is_renewal)
 
 
 async def end_claims(
@@ -189,13 +215,14 @@ async def end_claims(
 
     After an error, the claims are still renewed, so that the caller can try again.
     """
+    writer = _ClaimWriter(store, claims, writes, timeout, is_renewal=False)
 
     async def write_and_forget() -> list[JobClaim]:
-        lost = await write_if_held(store, claims, writes, timeout)
+        lost = await writer.run()
         forget_claims(claims)
         return lost
 
-    return await shielded(store.loop.create_task(write_and_forget()))
+    return await shielded(RestartingTask(write_and_forget))
 
 
 def forget_claims(claims: Iterable[JobClaim]) -> None:

@@ -69,7 +69,16 @@ class StoreTransaction(AtomicBuilder):
         self._max_operation_bytes = max_operation_bytes
 
     async def commit(self, timeout: float, *, is_upkeep: bool = False, is_renewal: bool = False) -> bool:
-        """Return whether all expectations held.
+        """Return whether all expectations held. See `submit`."""
+        return self.has_held(await self.submit(timeout, is_upkeep=is_upkeep, is_renewal=is_renewal))
+
+    def has_held(self, reply: Reply) -> bool:
+        return self._record_outcome(reply)
+
+    def submit(
+        self, timeout: float, *, is_upkeep: bool = False, is_renewal: bool = False
+    ) -> asyncio.Future[Reply]:
+        """Begin the commit, and return the future of its reply.
 
         `is_upkeep` marks a transaction that renews or ends claims. The clerk sends it even while it is closing.
         `is_renewal` lets it overtake the clerk's writes to other keys.
@@ -82,7 +91,7 @@ class StoreTransaction(AtomicBuilder):
             self._clerk_core.submit_upkeep(operation)
         else:
             self._clerk_core.submit(operation, WRITE_TRAFFIC)
-        return self._record_outcome(await reply)
+        return reply
 
 
 def version_of(entry: WireEntry) -> int:

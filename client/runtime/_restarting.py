@@ -4,6 +4,9 @@ A program that shuts down often cancels everything in `asyncio.all_tasks()`, and
 So the clerk never relies on a plain task for work that no caller would start again. It uses a timer, which the
 program cannot see, or a `RestartingTask`.
 
+A call whose work needs further tasks awaits that work as a `RestartingTask` too. Otherwise their cancellation
+would reach a caller that nobody has cancelled. The caller's own cancellation stops the work for good.
+
 The cancelled task does end, so the program can await it, and `asyncio.run` can exit. A timer starts the next.
 """
 

@@ -21,6 +21,7 @@ from shardkv.client.ranges.empty_shards import probe_for, proves_empty
 from shardkv.client.ranges.fan_out import OPTIONS as FAN_OUT
 from shardkv.client.ranges.fan_out import next_width
 from shardkv.client.requests import CountPager, Request
+from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.runtime.finalizers import call_when_collected
 from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions, SnapshotsUnsupported
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator, close_snapshot
@@ -69,7 +70,8 @@ class SnapshotClient:
 
     async def readable_ranges(self, timeout: float) -> KeyRanges:
         """The keys that the clerk's user may read. No quota counts this call. Raises ShardKVError."""
-        return await SnapshotCoordinator(self._calls, await self._begin(timeout)).readable_ranges()
+        coordinator = SnapshotCoordinator(self._calls, await self._begin(timeout))
+        return await RestartingTask(coordinator.readable_ranges)
 
     async def take(
         self, ranges: KeyRanges | None, timeout: float, waits_for_upgrade: bool, pins: Sized | None
@@ -80,7 +82,16 @@ class SnapshotClient:
         an interrupted caller leaves none behind. With None, the snapshot outlives this clerk instead.
         """
         deadline = await self._begin(timeout)
-        handle = await SnapshotCoordinator(self._calls, deadline, waits_for_upgrade).take(ranges)
+        coordinator = SnapshotCoordinator(self._calls, deadline, waits_for_upgrade)
+        # The task must not keep `pins` alive, nor return a snapshot that has no owner yet.
+        pins_ref = None if pins is None else ref(pins)
+        return await RestartingTask(partial(self._take, coordinator, ranges, pins_ref))
+
+    async def _take(
+        self, coordinator: SnapshotCoordinator, ranges: KeyRanges | None, pins_ref: ref[Sized] | None
+    ) -> SnapshotHandle:
+        handle = await coordinator.take(ranges)
+        pins = None if pins_ref is None else pins_ref()
         self._mark_refreshed(handle.id)
         if pins is not None:
             self._owned[handle.id] = handle
@@ -189,7 +200,7 @@ class SnapshotClient:
                 done += len(results)
 
         # All reads end before the first error is raised.
-        reads = [read_part(part, wanted) for part, wanted in by_group.values()]
+        reads = [RestartingTask(partial(read_part, part, wanted)) for part, wanted in by_group.values()]
         for error in await asyncio.gather(*reads, return_exceptions=True):
             if error is not None:
                 raise error
@@ -212,6 +223,9 @@ class SnapshotClient:
     async def count(self, handle: SnapshotHandle, span: Span, page_timeout: float, timeout: float) -> int:
         """The number of keys in a range, counted at several groups at once. Raises ShardKVError."""
         deadline = self._calls.now() + timeout
+        return await RestartingTask(partial(self._count, handle, span, page_timeout, deadline))
+
+    async def _count(self, handle: SnapshotHandle, span: Span, page_timeout: float, deadline: float) -> int:
         counted: list[CountPager] = []
 
         async def count_part(part: SnapshotPart) -> None:
@@ -235,7 +249,7 @@ class SnapshotClient:
             _, spans = by_group.setdefault(part.gid, (part, []))
             spans.append(span)
         probes = {
-            gid: asyncio.create_task(self._first_empty(handle, part, spans, deadline))
+            gid: RestartingTask(partial(self._first_empty, handle, part, spans, deadline))
             for gid, (part, spans) in by_group.items()
         }
         try:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import textwrap
 from contextlib import asynccontextmanager
+from math import inf
 from unittest import mock
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 from shardkv.client import AsyncShardClerk, ClerkClosed, DeadlineExceeded, OutcomeUnknown, ValueTooLarge
 from shardkv.client.runtime._restarting import MAX_RESTART_SECONDS, RESTART_SECONDS, RestartingTask
 from shardkv.client.txn.coordinator import Coordinator
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.snapshots import IDLE_SECONDS
@@ -459,3 +461,52 @@ def test_a_program_exits_without_warnings(ending: str, shardkv_cluster: Throwawa
     command = [sys.executable, "-W", "error", "-c", PROGRAM + textwrap.dedent(ENDINGS[ending])]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (result.returncode, result.stderr) == (0, "")
+
+
+# ---- The calls of a task that is not cancelled
+
+
+async def read_snapshot(clerk, queue):
+    async with clerk.snapshot() as snapshot:
+        assert await snapshot.multi_get([b"0", b"\xf0"]) == {b"0": b"1", b"\xf0": b"1"}
+        assert await snapshot.count(b"\xe0", None) == 1
+
+
+async def end_jobs(clerk, queue):
+    await queue.put("job")
+    await queue.release(*await queue.take())
+    await queue.finish(*await queue.take())
+    assert await queue.take(wait=0) == []
+
+
+async def list_history(clerk, queue):
+    assert [change.value async for change in clerk.history(b"\xf0", since=1, allow_gaps=True)] == [b"1"]
+
+
+async def learn_limits(clerk, queue):
+    clerk._core.limits._learned_at = -inf
+    assert (await clerk.limits()).key_bytes
+
+
+async def read_slots(clerk, queue):
+    assert await clerk._core.keep_alive._holders([b"0/slot", b"\xf0/slot"], 10) == [None, None]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("call", [read_snapshot, end_jobs, list_history, learn_limits, read_slots])
+def test_a_call_succeeds_wherever_the_tasks_that_it_has_started_are_cancelled(call) -> None:
+    @in_world(shards=2, controllers=1, replicas=1)
+    async def scenario(world: World) -> None:
+        await world.wait_for_levels()
+        retention = pb.Retention(prefixes=[b""], minutes=60, max_bytes=1 << 30)
+        await world.controller.admin(pb.AdminRequest(retain=retention), 60)
+        await asyncio.sleep(5)
+        clerk, loop = world.clerk(), asyncio.get_running_loop()
+        await clerk.atomic().put(b"0", "1").put(b"\xf0", "1").commit()
+        async with clerk.queue("1/queue") as queue:
+            for delay in [0.0002 * step for step in range(60)]:
+                timer = loop.call_later(delay, cancel_clerk_tasks, "shardkv.shardctrler.client")
+                await call(clerk, queue)
+                timer.cancel()
+
+    scenario()

@@ -12,9 +12,10 @@ from random import Random
 INTERVAL_SECONDS = (0.5, 2.0)
 
 
-def cancel_clerk_tasks() -> list[asyncio.Task]:
+def cancel_clerk_tasks(*further_modules: str) -> list[asyncio.Task]:
     """Cancel the tasks of all clerks, and return them. The simulated servers keep theirs."""
-    tasks = [task for task in asyncio.all_tasks() if _module_of(task).startswith("shardkv.client.")]
+    modules = ("shardkv.client.", *further_modules)
+    tasks = [task for task in asyncio.all_tasks() if _module_of(task).startswith(modules)]
     tasks.sort(key=lambda task: int(task.get_name().removeprefix("Task-")))  # A set's order does not repeat.
     for task in tasks:
         task.cancel()
