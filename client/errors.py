@@ -262,7 +262,7 @@ class TransactionMisused(ShardKVError):
 
 
 class TransactionClosed(ShardKVError):
-    """The transaction has ended, and accepts no more calls. The call had no effect."""
+    """The transaction or the batch has ended, and accepts no more calls. The call had no effect."""
 
 
 class TransactionTooLarge(ShardKVError):
@@ -334,6 +334,14 @@ class UndoConflict(ShardKVError):
 
 class ClerkClosed(ShardKVError):
     """The clerk is closed. The operation had no effect."""
+
+
+class ClusterReplaced(ShardKVError):
+    """Another cluster has taken the addresses of the clerk's, as after a restore. The call had no effect.
+
+    A clerk stays with its first cluster, because its locks, jobs and versions mean nothing in another. Restart
+    the program, or create a new clerk.
+    """
 
 
 class ForkedClerk(ShardKVError):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Container
 
 from shardkv.client.errors import (
     BadRequest,
+    ClusterReplaced,
     DeadlineExceeded,
     OutcomeUnknown,
     PermissionDenied,
@@ -166,8 +167,8 @@ class OperationTable:
                 self.abandon(operation, as_outcome_unknown(error))
                 self._reroute([operation], 0.0)
                 return
-            # These two errors show that the servers would reject the write itself too, now and later.
-            if not isinstance(error, BadRequest | SessionExpired):
+            # These errors show that the servers would reject the write itself too, now and later.
+            if not isinstance(error, BadRequest | ClusterReplaced | SessionExpired):
                 self._ask_again_later(operation, error)
                 return
             log.info("gave up on a write of unknown outcome: %s", error)

@@ -35,6 +35,7 @@ from shardkv.wire.calls import (
     Reason,
     Rejection,
     Unreachable,
+    is_from_other_cluster,
     parse_reply,
     without_retry_after,
 )
@@ -242,7 +243,11 @@ class _HedgedRequest:
                 self._in_flight.values(), timeout=wait, return_when=asyncio.FIRST_COMPLETED
             )
             for sender in [sender for sender, task in self._in_flight.items() if task in done]:
-                reply = self._in_flight.pop(sender).result()
+                task = self._in_flight.pop(sender)
+                # A program that cancels all other tasks does not mean to cancel this call.
+                reply = (
+                    Unreachable(f"{sender}: the attempt was cancelled") if task.cancelled() else task.result()
+                )
                 if not isinstance(reply, Unreachable):
                     return sender, reply
                 if sender == address:
@@ -283,6 +288,7 @@ class ControllerClient:
         self._dialer, self._discover_at = dialer, 0.0
         # Controllers that have failed since the last reply. One call may be too short to try all of them.
         self._failed: set[str] = set()
+        self._foreign: set[str] = set()  # Since the last reply, servers of another cluster were found at these.
         self._rtt, self._rng = rtt_lookup_of(dialer), rng
         # Only a current reply decides the cluster. A controller that is left from an earlier one has no quorum.
         self._adopt_founding = adopt_founding_of(dialer)
@@ -309,6 +315,11 @@ class ControllerClient:
     def addresses(self) -> tuple[str, ...]:
         """The current list of the controllers' addresses."""
         return self.address_list.current
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether another cluster has the addresses of most controllers, and none of ours replies."""
+        return 2 * len(self._foreign.intersection(self.addresses)) > len(self.addresses)
 
     @property
     def dialer(self) -> Dialer:
@@ -762,10 +773,13 @@ class ControllerClient:
                 code, body = parse_reply(data)
             except (Unreachable, ValueError) as error:
                 failures.record_no_reply(address, error, had_full_time=left >= attempt)
+                if is_from_other_cluster(error):
+                    self._foreign.add(address)
                 self._leader.on_failure(address, self._candidates(tried))
                 if self.before_first_reply is not None:
                     self.before_first_reply(address, error)
             else:
+                self._foreign.clear()
                 self.before_first_reply = None
                 text = "" if code is Code.OK else body.decode(errors="replace")
                 rejection = Rejection.parse(code, text)

@@ -225,12 +225,18 @@ _LOGIN_REASONS = (
     (NOT_CONFIRMED, Reason.NOT_CONFIRMED),
     (ASSERTION_REJECTED, Reason.ASSERTION_REJECTED),
 )
+_OTHER_CLUSTER = re.compile(r"this server belongs to cluster |, which belongs to another cluster")
 # These are the words of OpenSSL and of the module `ssl`. An unknown CA is not among them, because the caller
 # may be the one that has the wrong files.
 _CERTIFICATE_FAULT = re.compile(
     r"certificate verify failed: (?:(?:Hostname|IP address) mismatch, )?"
     r"certificate (has expired|is not yet valid|is not valid for '[^']*')"
 )
+
+
+def is_from_other_cluster(error: Exception) -> bool:
+    """Whether a server has rejected the connection, or was rejected, because it belongs to another cluster."""
+    return isinstance(error, HandshakeFailed) and _OTHER_CLUSTER.search(str(error)) is not None
 
 
 def certificate_fault(text: str) -> str:

@@ -263,7 +263,8 @@ async def _latest_map(controller: ControllerClient, calls: GroupCalls, deadline:
     except AccessDenied as error:
         raise with_reason(PermissionDenied(str(error)), error.reason) from None
     except (BadQuery, ControllerUnavailable) as error:
-        raise with_certificate_reason(Unavailable(f"the shard map was not loaded: {error}"), error) from None
+        not_loaded = with_certificate_reason(Unavailable(f"the shard map was not loaded: {error}"), error)
+        raise calls.router.replacement_error() or not_loaded from None
     if not config.groups:
         raise Unavailable(f"{NOT_READ}, because the cluster has no groups")
     for group in config.groups.values():

@@ -25,7 +25,7 @@ from shardkv.client.errors import (
 from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Dialer, Reason, Rejection
+from shardkv.wire.calls import Code, Dialer, Reason, Rejection, is_from_other_cluster
 from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller, Retries
 from shardkv.wire.upgrades import UPGRADE_FIRST
@@ -156,6 +156,8 @@ class GroupCalls:
             return result.body
         if result.error is not None:
             self._on_failure(gid, result)
+            if is_from_other_cluster(result.error) and (replaced := self.router.replacement_error()):
+                raise replaced
             kind = Retriable if result.error.was_sent else Redirected
             raise kind(f"group {gid} does not answer: {result.reason}", Rejection.of_error(result.error))
         match result.code:

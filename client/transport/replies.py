@@ -22,6 +22,7 @@ from typing import Protocol
 
 from shardkv.client.errors import (
     BadRequest,
+    ClusterReplaced,
     OutOfSpace,
     PermissionDenied,
     ShardKVError,
@@ -302,6 +303,9 @@ class ReplyHandler:
             # groups.
             delay = options.unreachable_backoff_seconds * self._unanswered_operations
             delay = min(delay, options.max_unreachable_backoff_seconds)
+        if is_unreachable and not was_sent and (error := self._clerk.router.replacement_error()) is not None:
+            self._reject(operations, ClusterReplaced, str(error))
+            return
         self.retry(operations, reason, outcome_unknown=was_sent, min_delay=delay, cause=WaitCause.NO_LEADER)
 
     def _on_frame_rejected(

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
+from shardkv.client.errors import ClusterReplaced
 from shardkv.client.transport.reported_shards import ReportedShards, differing_shards
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.locating.previous_owners import PreviousOwners
@@ -485,6 +486,15 @@ class Router:
             self._refreshing = asyncio.get_running_loop().create_task(self._refresh())
         if self._reported.shards:
             self._request_reports()
+
+    def replacement_error(self) -> ClusterReplaced | None:
+        """The error for a call whose whole group is unreachable, if waiting cannot help it."""
+        if not self._controller.is_replaced:
+            return None
+        return ClusterReplaced(
+            f"the servers at {', '.join(self._controller.addresses)} now belong to another cluster, as after a "
+            "restore. A clerk stays with its first cluster, so restart the program or create a new clerk"
+        )
 
     def refresh_boundaries(self, key: bytes) -> None:
         """Like `refresh`, but also ask the group of `key`, whose boundaries the controllers may not supply."""

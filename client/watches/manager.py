@@ -21,6 +21,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice, repeat
@@ -520,6 +521,8 @@ class WatchManager:
             return  # The watch has ended meanwhile.
         gid = subscription.segment.gid or self._owner_of(subscription.segment)
         if gid == NO_GROUP:
+            if self._end_if_replaced([subscription]):
+                return
             self._record_failure([subscription], NO_GROUP)
             self._router.refresh()
             self._loop.call_later(OPTIONS.reroute_seconds, self._assign, subscription)
@@ -648,6 +651,8 @@ class WatchManager:
                 address = addresses[next_index]
             self._router.on_unavailable(gid, map(self._first_shard_of, requested))
             if failures >= len(addresses):
+                if self._end_if_replaced(subscriptions):
+                    continue
                 self._record_failure(subscriptions, gid)
                 self._router.drop_redirects_to(gid)
                 self._router.refresh()
@@ -659,6 +664,15 @@ class WatchManager:
         if not self._subscriptions[gid]:  # The group may have left for good.
             del self._subscriptions[gid]
             self._polls.pop(gid, None)
+
+    def _end_if_replaced(self, unserved: Sequence[Subscription]) -> bool:
+        """End these subscriptions' watches if their cluster is gone for good, and return whether it is."""
+        error = self._router.replacement_error()
+        if error is None:
+            return False
+        for watch in dict.fromkeys(subscription.watch for subscription in unserved):
+            watch.end(copy(error))  # Each watch gets a traceback of its own.
+        return True
 
     def _record_failure(self, subscriptions: Sequence[Subscription], gid: Gid) -> None:
         """Begin or continue the outage of these subscriptions. `gid` is the group that has failed, if any."""

@@ -21,6 +21,7 @@ from shardkv.client.errors import (
     BeingRestored,
     Busy,
     ChangesLost,
+    ClusterReplaced,
     DeadlineExceeded,
     KeyTooLarge,
     OutcomeUnknown,
@@ -71,6 +72,7 @@ ERROR_CODES: dict[type[ShardKVError], ErrorCode] = {
     Busy: ErrorCode.BUSY,
     DeadlineExceeded: ErrorCode.NOT_REACHABLE,
     Unavailable: ErrorCode.NOT_REACHABLE,
+    ClusterReplaced: ErrorCode.NOT_REACHABLE,
 }
 # Snapshots have more specific reasons. `Txn` and `Watch` report these as REFUSED, on which programs depend.
 SNAPSHOT_ERROR_CODES = ERROR_CODES | {

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from shardkv.client.errors import (
     Busy,
+    ClusterReplaced,
     CounterOverflow,
     DeadlineExceeded,
     NotANumber,
@@ -101,7 +102,7 @@ def error_reply(error: ShardKVError, has_login: bool) -> ErrorReply:
     match error:
         case OutcomeUnknown():
             return ErrorReply(f"UNKNOWN the write may have been done: {error}")
-        case Busy() | DeadlineExceeded() | Unavailable() | TransactionConflict():
+        case Busy() | ClusterReplaced() | DeadlineExceeded() | Unavailable() | TransactionConflict():
             return ErrorReply(f"UNAVAILABLE nothing was done: {error}")
         case PermissionDenied():
             return ErrorReply(f"NOPERM {error}" if has_login else "NOAUTH Authentication required.")
