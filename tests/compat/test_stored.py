@@ -22,7 +22,7 @@ from tests.helpers.refusals import assert_refused
 
 pytestmark = pytest.mark.processes
 
-# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.16.
+# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.17.
 COMMITS = (
     "0bab198",
     "5ca526b",
@@ -38,6 +38,7 @@ COMMITS = (
     "2b66a464",
     "e72f703f",
     "106e0a49",
+    "7331058d",
 )
 
 
