@@ -73,6 +73,7 @@ class TaskQueues:
         self._consumers: set[threading.Event] = set()  # The events that stop the running consumers.
         self._counts_starts = False
         self._is_closed = False
+        self._have_ends_waited = False  # Whether the previous batch has left ended records for this one.
         # This hook sees each delivery, and may put it off until its start is committed (`strategies.py`).
         self.defer: Callable[[Envelope, HeldJob, Callable[[], None]], bool] = lambda *_: False
         self.records = StartRecords(store)  # A worker's step replaces them with its own.
@@ -372,9 +373,19 @@ class TaskQueues:
         for settlement in settlements:
             if settlement.held.record is not None and settlement not in unsent:
                 self._settle_record(settlement.held, settlement.held.record, settlement.outcome)
-        if all(start.acks_late for start in starts):  # Any other start deletes them in its own commit.
-            self.records.delete_ended()
+        self._send_ends(has_start=any(not start.acks_late for start in starts))
         return [*unsent, *send_starts(self._store, self.records, starts)]
+
+    def _send_ends(self, has_start: bool) -> None:
+        """Delete the records of ended tasks. They wait for one batch, because a start can share its commit."""
+        have_waited, self._have_ends_waited = self._have_ends_waited, False
+        if has_start or not self.records.has_ended:
+            return
+        if have_waited or self._is_closed:
+            self.records.delete_ended()
+        else:
+            self._have_ends_waited = True
+            self._outbox.add()
 
     def _settle_record(self, held: HeldJob, record: StartRecord, outcome: Outcome) -> None:
         if outcome is Outcome.FINISH:
