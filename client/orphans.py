@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from shardkv.client.errors import Claim
 from shardkv.client.operation_table import OperationTable
-from shardkv.client.operations import Operation, TransactionOperation, Waiter, last_unfinished
+from shardkv.client.operations import DETACHED, Operation, TransactionOperation, Waiter, last_unfinished
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.kv.frames import DELETE_RANGE, FIRST_KEY, GET, Status, pack_range
 from shardkv.wire.kv.watches import Span
@@ -86,9 +86,12 @@ class Orphans:
             self._disowned.update(self._writes_to(key))
 
     def may_exist(self, keys: Collection[bytes], spans: Collection[Span]) -> bool:
-        """Return False only if no unfinished write touches these keys or ranges. Any thread may call this."""
-        if any(_overlaps(wide, keys, spans) for wide in list(self.wide_writes.values())):
-            return True
+        """Return False only if no orphan touches these keys or ranges. Any thread may call this."""
+        for write, wide in list(self.wide_writes.items()):
+            waiter = write.waiter
+            has_no_caller = waiter is DETACHED or (waiter is not None and waiter.done())
+            if has_no_caller and _overlaps(wide, keys, spans):
+                return True
         return not self._operations.last_writes.keys().isdisjoint(keys) or bool(self._written_keys_in(spans))
 
     def keys_with_orphans(self, keys: Collection[bytes]) -> set[bytes]:
@@ -105,7 +108,7 @@ class Orphans:
         if isinstance(write, Barrier):
             return self._at(write.keys, write.spans) + self._wide_at(write.keys, write.spans)
         if not isinstance(write, TransactionOperation):
-            return self._wide_at([write.key], ())
+            return self._wide_at([write.key], ()) if self.wide_writes else []
         keys = [key for key, _ in write.body.expected if key not in write.written]
         spans = [(start, end) for start, end, _ in write.body.ranges]
         found = self._at([*keys, *write.written] if may_overtake else keys, spans)
@@ -119,8 +122,7 @@ class Orphans:
     def release(self) -> list[Operation]:
         """Forget the finished writes, complete the barriers that may pass, and return the writes to route."""
         self._disowned = {write for write in self._disowned if write.waiter is not None}
-        for write in [write for write in self.wide_writes if write.waiter is None]:
-            del self.wide_writes[write]
+        self._forget_finished_wide_writes()
         released: list[Operation] = []
         for operation, orphans in list(self.held.items()):
             while orphans and orphans[-1].waiter is None:
@@ -146,6 +148,10 @@ class Orphans:
                 writes.append(UnresolvedWrite(claim, spans))
         return writes
 
+    def _forget_finished_wide_writes(self) -> None:
+        for write in [write for write in self.wide_writes if write.waiter is None]:
+            del self.wide_writes[write]
+
     def _is_orphan(self, write: Operation) -> bool:
         return write.waiter is not None and (write.has_outlived_its_call() or write in self._disowned)
 
@@ -166,5 +172,6 @@ class Orphans:
         return list(filter(self._is_orphan, writes))
 
     def _wide_at(self, keys: Collection[bytes], spans: Collection[Span]) -> list[Operation]:
+        self._forget_finished_wide_writes()
         orphans = filter(self._is_orphan, self.wide_writes)
         return [write for write in orphans if _overlaps(self.wide_writes[write], keys, spans)]

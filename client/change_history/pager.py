@@ -165,7 +165,9 @@ class HistoryPager:
         deadline = calls.now() + timeout
         if self._logs is None:
             self._logs = await self._find_logs(controller, calls, deadline)
-        await _gather(calls, [self._read(calls, log, deadline) for log in self._logs if not log.changes])
+        # If this call repeats a cancelled one, a log may already have read its last page, and found it empty.
+        unread = [log for log in self._logs if not log.changes and log.request is not None]
+        await _gather(calls, [self._read(calls, log, deadline) for log in unread])
         report_read_bytes(sum(log.held_bytes for log in self._logs))
         found: list[PastChange] = []
         while True:

@@ -480,7 +480,8 @@ async def end_jobs(clerk, queue):
 
 
 async def list_history(clerk, queue):
-    assert [change.value async for change in clerk.history(b"\xf0", since=1, allow_gaps=True)] == [b"1"]
+    changes = clerk.history(start=b"2", since=1, allow_gaps=True)  # The first group's page is empty.
+    assert [change.value async for change in changes] == [b"1"]
 
 
 async def learn_limits(clerk, queue):

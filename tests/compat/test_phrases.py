@@ -19,11 +19,13 @@ from shardkv.shardctrler.shard_map import quote_key
 from shardkv.wire import calls, upgrades
 from shardkv.wire.calls import Code, Reason, Rejection
 from shardkv.wire.kv import frames
+from shardkv.wire.rpc import handshake
 
 ROOT = Path(__file__).parents[2]
 
 CONSTANTS = [
     (calls.busy_text("text", 0.0121), "text; come back in 13 ms"),
+    (handshake._other_cluster("c", 1, 2).partition("'")[0], "this server belongs to cluster "),
     (calls.OVERLOADED, "overloaded: "),
     (calls.NOT_A_CONTROLLER, "this process is a replica of a group, not a controller"),
     (calls.DATA_IS_LOST, "an admin has told the controllers that the data of this group is lost"),
