@@ -61,6 +61,8 @@ class QueueClerk(Protocol):
 
     async def find_unreadable(self, keys: Collection[bytes], timeout: float) -> set[bytes]: ...
 
+    def disown_writes(self, keys: Iterable[bytes]) -> None: ...
+
     def keys_with_orphans(self, keys: Collection[bytes]) -> set[bytes]: ...
 
     async def run_attempts(
@@ -105,7 +107,7 @@ class KeyQueue:
 
     def _time_out(self, command: WaitingCommand) -> None:
         if command.tx is not None and command.tx.may_commit:
-            command.tx.disown(command.footprint.keys)
+            self.clerk.disown_writes(command.footprint.keys)
             command.end(OutcomeUnknown(f"key {quoted(self.key)}: the commit had no reply before the timeout"))
         else:
             reason = "the key is contended, or its group does not reply"

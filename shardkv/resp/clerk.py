@@ -475,6 +475,10 @@ class ProxyClerk(LoginClerk):
             reads = await self.read_batch([(TTL, key, b"") for key in keys if key not in too_long], timeout)
         return too_long | {read.key for read in reads if isinstance(read.result, Exception)}
 
+    def disown_writes(self, keys: Iterable[bytes]) -> None:
+        """Keep later commands behind the unfinished writes to these keys, whose command has ended."""
+        self._internals.clerk_core.orphans.disown(keys)
+
     def keys_with_orphans(self, keys: Collection[bytes]) -> set[bytes]:
         """The keys that have a write of unknown outcome, for which a transaction's read would wait."""
         return self._internals.clerk_core.orphans.keys_with_orphans(keys)

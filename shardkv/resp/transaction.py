@@ -88,10 +88,6 @@ class ProxyTransaction(AsyncTransaction):
         """Whether the commit was passed to the clerk, and may have been applied or still may be."""
         return self._may_have_committed and self._committed is not False
 
-    def disown(self, keys: Iterable[bytes]) -> None:
-        """Keep later calls on these keys behind the commit, because a command ends without its outcome."""
-        self._clerk._core.orphans.disown(keys)
-
     async def _commit(self) -> None:
         deadline = self._turn_deadline = self._final_deadline
         if self.commit_deadline is not None and self._buffer.has_writes:

@@ -68,6 +68,7 @@ FOLDERS = {
 # has the commit protocol, because only the dispatcher finds out whether a transaction spans several groups.
 CLERK_CORE = (
     *("client/core.py", "client/deadlines.py", "client/operation_table.py", "client/operations.py"),
+    "client/orphans.py",
     *("client/errors.py", "client/legacy.py", "client/limits.py", "client/pipelining.py", "client/requests.py"),
     *("client/runtime/", "client/transport/"),
     *("client/txn/coordinator.py", "client/txn/covers.py", "client/txn/_part_sizes.py"),
@@ -119,6 +120,7 @@ CELERY_INTERNAL_ATTRIBUTES = {"Strategy", "conninfo", "execute_using_pool", "on_
 # The client must not depend on server code, so it may import only these files of Raft and the controller.
 CLIENT_MAY_IMPORT = {
     "raft/protocol/clock.py",
+    "raft/sessions.py",
     "shardctrler/client.py",
     "shardctrler/locating/previous_owners.py",
     "shardctrler/shard_map.py",

@@ -1189,8 +1189,8 @@ async def test_workers_spread_out_after_conflicts_and_a_lone_one_returns_to_the_
             numbers.append(int(job.payload))
         return numbers
 
-    commit = store.StoreTransaction.commit
-    with mock.patch.object(store.StoreTransaction, "commit", autospec=True, side_effect=commit) as commits:
+    submit = store.StoreTransaction.submit
+    with mock.patch.object(store.StoreTransaction, "submit", autospec=True, side_effect=submit) as commits:
         await asyncio.gather(*[work(queue, 15) for queue in queues])
     conflicts = commits.call_count - 2 * 60
     assert 0 < conflicts < 30

@@ -100,9 +100,7 @@ class ClerkDoor(Door):
             self.end(call)
 
     def must_follow(self, call: Call, orphaned_at: float) -> bool:
-        """guarantees.md: the writes of a call that has ended "never take effect after a later write,
-        range delete or transaction".
-        """
+        """The writes of a call that has ended precede each later write, range delete and transaction."""
         return orphaned_at < call.began and (call.is_write or call.name in TRANSACTIONS)
 
     def follow_earlier_writes(self, call: Call, holds_back_later: bool = True) -> None:
