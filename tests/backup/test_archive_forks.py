@@ -8,10 +8,12 @@ from random import Random
 
 import pytest
 
+from shardkv.backup.history.account_records import AccountRecord, write_record
 from shardkv.backup.history.archive import Watermark, watermark_name
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
 from shardkv.raft.membership.recover import SKIPPED_TERMS
+from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.wire.util.text import format_time
 from tests.backup.archived_logs import (
@@ -222,9 +224,9 @@ def test_each_of_two_recoveries_has_its_own_rejected_interval(tmp_path: Path) ->
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("joined", [1, 2])
-def test_an_archive_with_only_other_groups_is_used_if_they_have_joined_after_the_backup(tmp_path, joined):
-    """Otherwise it is the archive of another cluster with the same name."""
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_an_archive_with_only_other_groups_is_used_if_a_record_links_them_to_the_backup(tmp_path, is_recorded):
+    """Otherwise it may be the archive of another cluster with the same name."""
 
     async def scenario() -> None:
         store, backed_up, archived = InMemory(), Log(2, learns=False), Log(1, learns=False)
@@ -234,9 +236,12 @@ def test_an_archive_with_only_other_groups_is_used_if_they_have_joined_after_the
         archived.learn(Change(2, moves=(Move(1, b"", b"", None, ONE),)))
         now = archived.put("a")
         await archived.archive(store)
-        watermark = Watermark(len(archived.entries), 1, now, now, joined=joined)
+        watermark = Watermark(len(archived.entries), 1, now, now, joined=2)
         await store.put(watermark_name(CLUSTER, archived.name), watermark.encode(archived.name))
-        if joined == 1:
+        logs = [archived, backed_up] if is_recorded else [archived]
+        groups = {(log.name.gid, int(log.name.incarnation, 16)) for log in logs}
+        await write_record(store, CLUSTER, AccountRecord(Accounts(), 2, now, groups))
+        if not is_recorded:
             with pytest.raises(BackupError, match="another cluster that is also named 'c'"):
                 await restored(store, tmp_path, now)
         else:

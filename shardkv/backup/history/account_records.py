@@ -115,6 +115,17 @@ async def read_record(store: Store, name: str) -> AccountRecord:
     return AccountRecord(accounts, config.num, time_ms, claimed_groups(config))
 
 
+async def recorded_groups(store: Store, manifest: Manifest) -> set[GroupIdentity]:
+    """The groups of a backup, and all that a record shows to be of the same cluster. Raises BackupError."""
+    groups = groups_of(manifest)
+    for _, name in await list_records(store, manifest.cluster):
+        with suppress(Damaged):
+            record = await read_record(store, name)
+            if record.groups & groups:
+                groups |= record.groups
+    return groups
+
+
 async def record_in_backup(store: Store, manifest: Manifest) -> AccountRecord:
     """The accounts of a backup that has some. Raises Damaged, BackupError."""
     try:

@@ -30,6 +30,7 @@ from pathlib import Path
 
 from shardkv.backup import release_0_1
 from shardkv.backup.history import archive
+from shardkv.backup.history.account_records import recorded_groups
 from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog, Watermark
 from shardkv.backup.history.consistent_cut import (
     EntryEvents,
@@ -48,6 +49,7 @@ from shardkv.backup.restoring._layout import lay_out, wait_for_freed_space
 from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.backup.retention import catalog
+from shardkv.backup.retention.location_owner import has_own_group
 from shardkv.backup.source import Throttle, read_cluster_time
 from shardkv.backup.stores.store import Store, log_entries
 from shardkv.raft.protocol.messages import Index
@@ -127,10 +129,7 @@ class Restore:
             for gid, group_backup in manifest.all_groups()
         }
         if archived and archived.keys().isdisjoint(group_backups):
-            raise BackupError(
-                f"the archive does not continue backup {manifest.id}, and may belong to another cluster that "
-                f"is also named {manifest.cluster!r}: choose the time of a backup"
-            )
+            await self._check_own_archive(manifest, archived)
         for name in sorted({*group_backups, *archived}):
             group_backup = group_backups.get(name)
             log_ms = failures_ms.get(name, at_ms)
@@ -158,6 +157,14 @@ class Restore:
         ranges = self._held_ranges(f"at {format_time(until)}")
         self._resolve_transactions(ranges, committed, manifest)
         return ranges
+
+    async def _check_own_archive(self, manifest: Manifest, archived: Collection[ArchivedGroup]) -> None:
+        """Raise BackupError unless these groups, which the backup lacks, are provably of its cluster."""
+        if not has_own_group(archived, await recorded_groups(self._store, manifest)):
+            raise BackupError(
+                f"the archive does not continue backup {manifest.id}, and may belong to another cluster that "
+                f"is also named {manifest.cluster!r}: choose the time of a backup"
+            )
 
     def is_drained(self, name: ArchivedGroup) -> bool:
         """Whether the rebuild shows that this group had left the map, and given away all of its shards."""
