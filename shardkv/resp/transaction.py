@@ -57,7 +57,7 @@ from shardkv.wire.kv.versions import expected_position, fingerprint_of_version
 
 MAX_OPERATIONS = MAX_PARTS * MAX_PART_KEYS  # The reads and writes that the servers accept in one transaction.
 # A transaction of many commands takes no further one once it writes this much, or has such large replies.
-MAX_WRITTEN_BYTES, MAX_SHARED_REPLY_BYTES = 4 << 20, 32 << 20
+MAX_WRITTEN_BYTES, MAX_SHARED_REPLY_BYTES = 4 << 20, 64 << 20
 # The errors that a command's own arguments, or the values that it finds, can cause.
 OWN_ERRORS = (CommandError, CounterOverflow, KeyTooLarge, NotANumber, ValueTooLarge)
 
