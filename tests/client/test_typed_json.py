@@ -384,7 +384,7 @@ def test_a_missing_or_old_pydantic_names_the_extra(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_model_that_validates_by_name_is_stored_inside_a_deque_or_a_wrap_validator() -> None:
-    """Before pydantic 2.14, these two ignore the codec's `by_name`, so docs/caveats.md advises this setting."""
+    """Before pydantic 2.14, these two ignore the codec's `by_name`, so docs/client.md advises this setting."""
 
     class Note(BaseModel, validate_by_name=True):
         made_on: int = Field(alias="madeOn")

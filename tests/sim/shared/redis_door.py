@@ -393,9 +393,7 @@ class RedisDoor(Door):
             conditions += await self._read([self._draw(("PTTL",), [key]) for key in keys])
         await self.think()
         conditions += await self._read_again(keys)
-        if (
-            has_written := self.rng.random() < 0.2
-        ):  # A write to a watched key takes another path through the proxy.
+        if self.rng.random() < 0.2:  # The connection's own write counts like any other.
             await self._run_commands([self._draw(ALL_COMMANDS, keys)])
         await self.think()
         commands = self._draw_transaction([*keys, self.draws.key()][self.rng.choice([0, -1]) :])
@@ -404,9 +402,7 @@ class RedisDoor(Door):
         *_, reply = await self.send(_transaction(commands), may_lose=True)
         if reply in (CONFLICT, None):
             self.end(call, NO_EFFECT)
-            # caveats.md: it "can fail after the connection's own write to a watched key has failed."
-            if not has_written:
-                self._check_conflict(keys, conditions, began)
+            self._check_conflict(keys, conditions, began)
         else:
             self._end_exec(call, commands, reply)
 

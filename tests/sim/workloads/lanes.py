@@ -44,7 +44,7 @@ SHAPES = {
     "transaction that keeps the TTL": 2,
 }
 WITH_SEVERAL_KEYS = ("atomic", "large atomic", "transaction")
-# A retried transaction is ordered only after the writes that were called before it began (caveats.md).
+# A transaction has no order with the calls that it overlaps (guarantees.md).
 MAY_BE_OVERTAKEN = ("transaction", "transaction that keeps the TTL")
 # Whether the key has a TTL after a write. The other shapes keep what it had.
 LEAVES_A_TTL = {"put": False, "large put": False, "transaction": False, "put with a TTL": True}
