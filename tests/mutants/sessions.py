@@ -9,6 +9,7 @@ import pytest
 from shardkv import shardkv_pb2 as kv
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import BULK_LANE, Operation
+from shardkv.client.orphans import Orphans
 from shardkv.client.requests import ScanPager
 from shardkv.client.transport.batcher import Batcher
 from shardkv.client.transport.replies import ReplyHandler
@@ -178,6 +179,10 @@ def a_cancelled_write_is_sent_later(patch: pytest.MonkeyPatch) -> None:
 
 def a_later_write_does_not_wait(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Operation, "may_send_or_park", lambda self, frame=-1, is_ordered=False: True)
+
+
+def a_later_call_does_not_wait_for_an_orphan(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Orphans, "ahead_of", lambda self, write, may_overtake: [])
 
 
 def writes_are_ordered_only_within_a_lane(patch: pytest.MonkeyPatch) -> None:

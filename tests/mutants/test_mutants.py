@@ -30,6 +30,7 @@ from tests.client import (
     test_lock_queues,
     test_locks,
     test_order_of_writes,
+    test_orphans,
 )
 from tests.client import test_transaction_bodies as bodies
 from tests.client.one_group import OneGroup
@@ -422,6 +423,9 @@ MUTANTS: dict[Patch, Finder] = {
     ),
     sessions.a_later_write_does_not_wait: invariant(
         test_order_of_writes.test_writes_of_one_clerk_to_a_key_end_in_order, 0
+    ),
+    sessions.a_later_call_does_not_wait_for_an_orphan: invariant(
+        test_orphans.test_a_delayed_write_does_not_land_after_a_later_call, "put", False
     ),
     sessions.writes_are_ordered_only_within_a_lane: walk(cluster_scenario, 60),
     sessions.the_journal_has_an_item_for_each_write: invariant(
