@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from random import Random
 from weakref import WeakSet
 
+from shardkv.client.change_history.clock_error import ClockProbe
 from shardkv.client.change_history.pager import HistoryPager, PastChange
 from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.renewals import RenewalScheduler
@@ -54,6 +55,12 @@ class ExtendedCore(ClerkCore):
         return await RestartingTask(
             lambda: pager.next_page(self._controller, self._history_calls, deadline - self.loop.time())
         )
+
+    async def clock_lag(self, span: Span, timeout: float) -> float:
+        """The seconds by which this machine's clock is behind that of these keys. Raises ShardKVError."""
+        probe = ClockProbe(span)
+        await self.read_history(probe, timeout)
+        return probe.behind_seconds
 
     async def queued_watch(self, span: Span) -> WatchBuffer:
         """Start a queued watch, whose watchers are notified one at a time. The shard map must be loaded."""

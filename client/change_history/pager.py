@@ -59,7 +59,7 @@ class PastChange(Generic[KeyT, ValueT]):
     key: KeyT
     """The key that has changed."""
     time: datetime
-    """When it changed, in UTC, by the clock of its group's leader."""
+    """When it changed, in UTC, by the cluster's clock."""
     version: int
     """The version that the change gave the key. A deletion has a version too."""
     value: ValueT | None
@@ -81,6 +81,11 @@ def to_absolute(when: datetime | timedelta | float, name: str = "since") -> date
     return datetime.fromtimestamp(max(0.0, time.time() - when.total_seconds()), UTC)
 
 
+def shifted(when: datetime | float, seconds: float) -> datetime:
+    """The time that is this much later, but not before the epoch."""
+    return to_datetime(max(0, to_wall_ms(when) + round(1000 * seconds)))
+
+
 def to_datetime(wall_ms: int) -> datetime:
     return datetime.fromtimestamp(wall_ms / 1000, UTC)
 
@@ -96,10 +101,10 @@ def to_wall_ms(since: datetime | float, name: str = "since") -> int:
     return round(max(0, seconds) * 1_000_000) // 1000
 
 
-def describe_future(subject: str, seconds: float, now: float) -> str:
-    """Say how a time in the future was read. `subject` names the argument, and the others are Unix times."""
+def describe_future(subject: str, seconds: float, now: float, clock: str) -> str:
+    """Say how a time in the future was read. `subject` names the argument, and `clock` what shows `now`."""
     read, current = (format_time(int(each * 1000)) for each in (seconds, now))
-    return f"{subject} was read as {read}, which is in the future: this machine's clock shows {current}"
+    return f"{subject} was read as {read}, which is in the future: {clock} shows {current}"
 
 
 def _warn_if_not_utc(naive: datetime, name: str) -> None:
@@ -121,7 +126,7 @@ def _warn_if_future(since: datetime) -> None:
     if since.timestamp() > now + MAX_SKEW_SECONDS:
         zone = "" if since.tzinfo else " in local time"
         subject = f"the start of the history, {since}{zone},"
-        logger.warning("%s", describe_future(subject, since.timestamp(), now))
+        logger.warning("%s", describe_future(subject, since.timestamp(), now, "this machine's clock"))
 
 
 @dataclass(slots=True)
@@ -153,6 +158,14 @@ class HistoryPager:
         self.retention = Retention()  # The rule in the shard map with which the listing was planned.
         if isinstance(since, datetime):
             _warn_if_future(since)
+
+    @property
+    def span(self) -> Span:
+        return self._span
+
+    def shift_start(self, seconds: float) -> None:
+        """Let the listing begin that much later. Call this before the first page."""
+        self._since_ms = max(0, self._since_ms + round(1000 * seconds))
 
     @property
     def is_done(self) -> bool:

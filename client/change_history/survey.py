@@ -114,6 +114,12 @@ class Survey:
             tenures += await self._visit(tenures.pop())
         return self._trail
 
+    async def present_ms(self) -> int:
+        """The latest time at the groups that serve the keys, or slightly less. Raises like `follow_trail`."""
+        gids = [tenure.gid for tenure in await self._current_tenures()] or list(self._trail.summaries)
+        replies = [await self._reply(gid) for gid in gids]
+        return int(max(reply.min_offset_ms for reply in replies) + 1000 * self._calls.now())
+
     async def responsive_groups(self) -> list[Gid]:
         """The groups that reply in time for a listing with a broken trail."""
         return [gid for gid in self._tasks if await self._reply_within(gid, BROKEN_TRAIL_SECONDS)]

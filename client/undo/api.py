@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 
-from shardkv.client.change_history.pager import to_absolute
+from shardkv.client.change_history.pager import shifted, to_absolute
 from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost, TransactionTooLarge, UndoConflict
 from shardkv.client.operations import WRITE_TRAFFIC
@@ -29,6 +29,7 @@ from shardkv.wire.kv.entries import FOR_READ
 from shardkv.wire.kv.frames import IF_VERSION, Status
 from shardkv.wire.kv.transactions import Body
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
+from shardkv.wire.kv.watches import Span
 from shardkv.wire.util.text import plural
 
 
@@ -80,9 +81,8 @@ class AsyncUndo(AsyncTransactions):
         if prefix is None and start is None and end is None:
             raise ValueError("name the keys to undo: a prefix (an empty one for all keys), or start and end")
         span = watch_range(prefix, start, end)
-        since = to_absolute(since)
-        until = None if until is None else to_absolute(until, "until")
         seconds = self.timeout if timeout is None else check_seconds(timeout)
+        since, until = await self._absolute_period(span, since, until, seconds)
         is_strict = not partial if strict is None else strict
         with temporary_plan() as plan:
             gap = None
@@ -110,6 +110,24 @@ class AsyncUndo(AsyncTransactions):
                 on_start(result.until)
             await self._revert(plan, rules, result, dry_run, on_key, seconds)
             return result
+
+    async def _absolute_period(
+        self,
+        span: Span,
+        since: datetime | timedelta | float,
+        until: datetime | timedelta | float | None,
+        timeout: float,
+    ) -> tuple[datetime | float, datetime | float | None]:
+        """Read each timedelta as that long before this call, by the cluster's clock."""
+        first = to_absolute(since)
+        last = None if until is None else to_absolute(until, "until")
+        if isinstance(since, timedelta) or isinstance(until, timedelta):
+            lag = await read_clock_lag(self, span, timeout)
+            if isinstance(since, timedelta):
+                first = shifted(first, lag)
+            if isinstance(until, timedelta) and last is not None:
+                last = shifted(last, lag)
+        return first, last
 
     async def _read_history(self, plan: UndoPlan, pager: UndoPager, timeout: float) -> None:
         while not pager.is_done:
@@ -223,3 +241,8 @@ def _stopped(cause: str, result: UndoResult[bytes]) -> UndoConflict:
         f"the undo has stopped after {plural(reverted, 'key')}, because {cause}. Stop the writers, and repeat "
         "it with a later --until, or with --partial (in Python, `partial=True`)"
     )
+
+
+async def read_clock_lag(clerk: AsyncUndo, span: Span, timeout: float) -> float:
+    """The seconds by which this machine's clock is behind the one that dates the changes of these keys."""
+    return await clerk._on_loop(lambda: clerk._core.clock_lag(span, timeout))

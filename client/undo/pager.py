@@ -3,7 +3,7 @@
 An undo reverts the changes of a *period*, from `since` to `until`. `client/change_history/pager.py` reads them
 from the groups' change logs, and `plan.py` collects them.
 
-The change log is dated by the leaders' clocks. So the end of the period and the ages of TTLs come from those
+The change log is dated with the cluster time. So the end of the period and the ages of TTLs come from that
 too, and a wrong clock on the caller's machine neither misses a recent mistake nor expires a key.
 """
 
@@ -99,8 +99,8 @@ class UndoPager(HistoryPager):
     def clock_fault(self) -> str:
         """An explanation if changes are dated after the run's start, or else "". Call it after the last page.
 
-        The listing ends at that start, so a clock has then stepped back, as it does if a new leader's is
-        behind. Such a change may be the mistake, or much older. Reverting it would be a guess.
+        The listing ends at that start, so a clock has then stepped back, which takes several wrong clocks
+        from level 14 on. Such a change may be the mistake, or much older. Reverting it would be a guess.
         """
         if self._newest_date <= self._start_of_run():
             return ""

@@ -10,7 +10,7 @@ a client has seen from any group. So a group that was down for a day catches up 
 wall clock nor a lying client can move the time alone. Only a group's first timestamp depends on a single wall
 clock. Sessions and shard migrations do not need two groups to have the same time (`sessions.py`).
 
-Each entry also carries the wall time, for point-in-time restore (`raft/machine.py::Stamp`).
+Each entry also carries the wall time, which is kept by other rules (`raft/machine.py::Stamp`).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,6 +23,7 @@ from shardkv.backup.restoring.put_back import PutBackCounts, before_loss, lost_g
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point, cluster_of
 from shardkv.backup.retention import catalog
+from shardkv.backup.source import read_cluster_time
 from shardkv.backup.stores.clusters import group_by_cluster
 from shardkv.backup.stores.store import Store
 from shardkv.client import AsyncShardClerk
@@ -96,9 +97,13 @@ class PutBackRun:
             if point.time_ms <= self._oldest_ms:  # Otherwise the next points cover the earlier incidents.
                 await self._warn_of_incidents(work, timeline, point, ranges, lost)
 
+            cluster_ms = await read_cluster_time(session.controller, session.dialer)
+            now = asyncio.get_running_loop().time
+            read_at = now()
+
             def ttls_in(start: bytes, end: bytes) -> Iterator[tuple[bytes, int, int]]:
                 # A key that is put back expires when it would have, had it never been deleted.
-                passed_ms = int(time.time() * 1000) - point.time_ms
+                passed_ms = cluster_ms + int(1000 * (now() - read_at)) - point.time_ms
                 ttls = work.ttls(ranges, start, end)
                 return ((key, left_ms - passed_ms, fence) for key, left_ms, fence in ttls)
 

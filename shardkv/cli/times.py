@@ -11,7 +11,10 @@ import click
 
 from shardkv.cli.common import parse_seconds
 from shardkv.cli.output import warn
-from shardkv.client.change_history.pager import MAX_SKEW_SECONDS, describe_future, to_wall_ms
+from shardkv.client import ShardClerk
+from shardkv.client._sync.undo import read_clock_lag
+from shardkv.client.change_history.pager import MAX_SKEW_SECONDS, describe_future, shifted, to_wall_ms
+from shardkv.client.requests import watch_range
 from shardkv.wire.util.text import EPOCH
 
 TIME_HELP = "A duration before now, such as 15m, or a time such as 2026-11-25T12:34:56Z (UTC by default)."
@@ -23,16 +26,28 @@ class TimeOption:
 
     typed: str  # The option and its text, for messages.
     seconds: float  # The Unix time.
+    is_relative: bool = False  # If so, `seconds` is only by this machine's clock.
 
-    def reject_future(self) -> None:
+    def by_cluster(self, lag_seconds: float) -> float:
+        """The Unix time by the cluster's clock, given the result of `clock_lag`."""
+        return shifted(self.seconds, lag_seconds).timestamp() if self.is_relative else self.seconds
+
+    def reject_future(self, lag_seconds: float) -> None:
         """Raise a usage error for a time in the future. Only warn if a difference of clocks can explain it."""
-        now = time.time()
+        if self.is_relative:
+            return
+        now = time.time() + lag_seconds
         if self.seconds <= now:
             return
-        reason = describe_future(self.typed, self.seconds, now)
+        reason = describe_future(self.typed, self.seconds, now, "the cluster's clock")
         if self.seconds > now + MAX_SKEW_SECONDS:
             raise click.UsageError(f"{reason}. Give an earlier time with its zone, or a duration such as 15m")
         warn(f"shardkv: {reason}")
+
+
+def clock_lag(clerk: ShardClerk, prefix: bytes) -> float:
+    """The seconds by which this machine's clock is behind the one that dates the changes of these keys."""
+    return read_clock_lag(clerk, watch_range(prefix, None, None), clerk.timeout)
 
 
 def parse_time(context: click.Context, parameter: click.Parameter, text: str | None) -> TimeOption | None:
@@ -44,7 +59,7 @@ def parse_time(context: click.Context, parameter: click.Parameter, text: str | N
         if text.endswith(("s", "m", "h", "d")):
             ago = parse_seconds(text)
             if ago >= 0:
-                return TimeOption(typed, to_wall_ms(time.time() - ago) / 1000)
+                return TimeOption(typed, to_wall_ms(time.time() - ago) / 1000, is_relative=True)
         return TimeOption(typed, to_wall_ms(parse_iso_time(parameter, text) / 1000) / 1000)
     except (ValueError, OverflowError):
         raise click.BadParameter(

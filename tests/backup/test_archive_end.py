@@ -362,6 +362,24 @@ def test_a_shard_that_has_passed_through_an_unread_group_needs_its_earlier_freez
     assert at(groups, tmp_path, LATER + END) == {"a": "x", "n": "x"}
 
 
+def test_a_shard_that_an_unread_group_has_merged_needs_its_earlier_freeze(groups, tmp_path):
+    """Group 2's clock is ahead. Group 1 gets its shard, merges it with its own, and gives all to group 3."""
+    unread, source = groups.logs
+    target, three = Log(3), Group(3, ("c:1",), 1)
+    archive(groups, unread, end_ms=LATER)
+    watermark = Watermark(len(unread.entries), 1, LATER, LATER, joined=1, unread_from_ms=LATER)
+    store_watermark(groups, unread, replace(watermark, has_left=True, absent_from_ms=LATER + END + 100))
+    write_at(source, 100).learn(Change(2, moves=(Move(2, b"m", b"", TWO, ONE),)))
+    write_at(source, END + 10).put("n")
+    write_at(source, END + 20).write(commands.freeze(2, 2))
+    for change in (Change(2), Change(3), Change(4, moves=(Move(1, b"", b"", ONE, three),), left=(1,))):
+        write_at(target, 100 + change.num).learn(change)
+    write_at(target, END - 20).install_all(1, 4, [("n", "x")])
+    archive(groups, source, target, end_ms=LATER + END + 500)
+    assert earlier_time(groups, tmp_path) == LATER + END - 21
+    assert at(groups, tmp_path, LATER + END + 20) == {"n": "x"}
+
+
 # ---- The commands
 
 

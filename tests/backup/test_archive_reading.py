@@ -181,6 +181,9 @@ def test_only_a_confirmed_clock_shows_that_the_time_has_passed(wall_ms, offset_m
         assert not samples.is_sufficient
         samples.add(Sample(index, 1, wall_ms - offset_ms, wall_ms))
         assert samples.has_passed_target == is_later
+    assert not samples.is_sufficient, "the window reaches further"
+    for index in range(20, 20 + CONTEXT_SAMPLES):
+        samples.add(Sample(index, 1, wall_ms - offset_ms + TOLERANCE_MS, wall_ms + TOLERANCE_MS))
     assert samples.is_sufficient == is_later
     samples.add(Sample(50, 2, START, START))
     assert not samples.has_passed_target

@@ -28,10 +28,10 @@ class Operator:
         self.world, self.store, self.clerk = world, store, world.clerk()
 
     def now_ms(self):
-        return self._replica.wall_ms()
+        return self._time.now_ms()
 
     async def begin(self):
-        self._replica = (await self.world.leader(1)).group.replica
+        self._time = (await self.world.leader(1)).group.cluster_time
         shards = (await self.world.config()).by_id.values()
         self.keys = {shard.gid: shard.start + b"!" for shard in shards}
         await self.back_up()

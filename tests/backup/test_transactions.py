@@ -140,3 +140,27 @@ def test_a_backup_shows_no_transaction_in_part(tmp_path: Path, monkeypatch: pyte
         low, high = asyncio.run(restored(store, tmp_path / f"{n}", None)).values()
         assert sorted(low.split(";")) == sorted(high.split(";"))
         assert len(low) > 5
+
+
+def test_two_correct_clocks_may_differ_by_twice_the_tolerance(tmp_path: Path) -> None:
+    store = InMemory()
+    groups = Groups(store, (1900, -1900))
+    for group in (0, 1):
+        groups.prepare(group, 100, 1)
+    groups.resolve(1, 200, 1, ResolveAction.COMMIT)
+    groups.archive()
+    assert asyncio.run(restored(store, tmp_path, LATER - 1500)) == {"a": "1", "n": "1"}
+
+
+def test_a_time_near_a_step_of_a_clock_is_rejected_in_an_old_archive(tmp_path: Path) -> None:
+    store = InMemory()
+    groups = Groups(store, (0, 0))
+    for group in (0, 1):
+        groups.prepare(group, 100, 1)
+    groups.logs[0].put("b", wrong_ms=30_000)
+    for group in (0, 1):
+        groups.resolve(group, 2000, 1, ResolveAction.COMMIT)
+    groups.archive()
+    with pytest.raises(BackupError, match=r"the clock of group 1 was set at .* choose a time before"):
+        asyncio.run(restored(store, tmp_path / "near", LATER + 1000))
+    assert asyncio.run(restored(store, tmp_path / "later", LATER + 7000)) == {"a": "1", "b": "x", "n": "1"}

@@ -262,20 +262,16 @@ async def test_a_timedelta_means_that_long_ago(world):
     await clerk.put("a", "bad")
     await asyncio.sleep(50)
     await clerk.put("b", "new")
-    with mock.patch(
-        "shardkv.client.change_history.pager.time", mock.Mock(time=mock.Mock(return_value=await now(world)))
-    ):
-        for reader in (clerk, clerk.namespace(b"")):
-            for seconds, values in ((0, []), (45, [b"new"]), (55, [b"bad", b"new"])):
-                assert [
-                    each.value async for each in reader.history("", since=timedelta(seconds=seconds))
-                ] == values
-            assert len([each async for each in reader.history("", since=timedelta.max, allow_gaps=True)]) == 4
-            with pytest.raises(ValueError, match="must not be negative"):
-                reader.history("", since=timedelta(seconds=-1))
-            with pytest.raises(ValueError, match="`until` means that long ago"):
-                await reader.undo("", since=timedelta(minutes=1), until=timedelta(seconds=-1))
-        await clerk.undo("", since=timedelta(minutes=1), until=timedelta(seconds=10))
+    await asyncio.sleep(0.1)
+    for reader in (clerk, clerk.namespace(b"")):
+        for seconds, values in ((0, []), (45, [b"new"]), (55, [b"bad", b"new"])):
+            assert [each.value async for each in reader.history("", since=timedelta(seconds=seconds))] == values
+        assert len([each async for each in reader.history("", since=timedelta.max, allow_gaps=True)]) == 4
+        with pytest.raises(ValueError, match="must not be negative"):
+            reader.history("", since=timedelta(seconds=-1))
+        with pytest.raises(ValueError, match="`until` means that long ago"):
+            await reader.undo("", since=timedelta(minutes=1), until=timedelta(seconds=-1))
+    await clerk.undo("", since=timedelta(minutes=1), until=timedelta(seconds=10))
     assert await stored(clerk) == {"a": "good", "b": "new"}
 
 

@@ -11,8 +11,9 @@ from shardkv.client.txn import atomic
 from shardkv.client.undo import plan
 from tests.client.undoing import begin_with_equal_clocks, now, one_group, outcomes, retaining, stored
 from tests.server.feature_levels import supporting
-from tests.server.retained_changes import retain
-from tests.server.retained_transactions import commit_and_abandon, move, three_groups
+from tests.server.retained_changes import passed_time, retain
+from tests.server.retained_transactions import begin, commit_and_abandon, move, three_groups
+from tests.sim.faults.clocks import set_apart
 from tests.sim.world import in_world
 
 
@@ -152,19 +153,22 @@ def test_an_undo_of_any_period_keeps_the_sum_of_concurrent_transfers(seed):
     @three_groups
     async def scenario(world):
         rng, accounts = Random(seed), "abcxyz"
-        clerk, _ = await begin_with_equal_clocks(world)
+        clerk, _ = await begin(world)
+        set_apart(world, rng.randint(1, 3), 1500)
         for key in accounts:
             await clerk.put(key, "100")
-        first = await now(world)
+        first = await passed_time(world)
 
         async def transfer(writer):
-            for _ in range(12):
+            for number in range(12):
+                if number == 6:  # Until the other clocks have caught up, most entries share one time.
+                    await asyncio.sleep(3)
                 payer, payee = rng.sample(accounts, 2)
                 amount = rng.randrange(1, 3)
                 await writer.atomic().add(payer, -amount).add(payee, amount).commit()
 
         await asyncio.gather(*[transfer(world.clerk()) for _ in range(3)], move(world, b"a", 3))
-        await asyncio.sleep(1)
+        await passed_time(world)
         # Some of these times lie between the changes of one transaction.
         times = sorted({each.time.timestamp() async for each in clerk.history("", since=first)})
         for since in sorted(rng.sample(times, 5), reverse=True):

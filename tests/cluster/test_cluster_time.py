@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
-from functools import partial
+from unittest import mock
 
 import pytest
 
+from shardkv.server.cluster_time import service
 from shardkv.server.cluster_time.voted_clock import AGREEMENT_MS
 from shardkv.state.locks import token_ceiling
 from shardkv.wire.calls import Unreachable
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.kv.features import Feature
+from tests.server.feature_levels import join_as_old_group, request_level
 from tests.sim.backups.writers import true_ms
 from tests.sim.checks.entry_times import check_every_cut
-from tests.sim.faults.clocks import FAULTS, HOUR_MS, set_clocks_right
+from tests.sim.faults.clocks import FAULTS, HOUR_MS, set_apart, set_clocks_right, wrong_clock
 from tests.sim.faults.disasters import Survivor
 from tests.sim.world import CONTROLLER, World, in_world
 
@@ -34,25 +35,8 @@ async def dating_error_ms(world: World, clerk) -> int:
     return wall_ms - max(before_ms, min(wall_ms, after_ms))
 
 
-@asynccontextmanager
-async def wrong_clock(process, fault: str):
-    task = asyncio.create_task(FAULTS[fault](partial(setattr, process, "skew_ms")))
-    try:
-        yield
-    finally:
-        await cancel_and_wait(task)
-
-
 async def logs_of(world: World, *gids: int):
     return {gid: (await world.leader(gid)).raft.stored_entries() for gid in gids}
-
-
-def set_apart(world: World, gid: int, ahead_ms: int) -> None:
-    """Let a group of one drift ahead, as one does that reaches no other machine for a long time."""
-    (process,) = world.of(gid)
-    physical = process.group.cluster_time._physical
-    now_ms = physical.now_ms
-    physical.now_ms = lambda: now_ms() + ahead_ms
 
 
 @pytest.mark.costly
@@ -231,3 +215,26 @@ async def test_a_shard_that_a_recovered_group_copies_again_gets_higher_versions(
         entry = await world.clerk().get_entry(key, timeout=60)
         assert entry.value == b"old" and entry.version > lost.version
         await world.settle()
+
+
+@in_world(groups=(1,), replicas=1, controllers=1)
+async def test_a_recovery_ends_although_no_other_clock_can_be_read(world):
+    await set_clocks_right(world)
+    await world.clerk().put("key", "value")
+    survivor = Survivor(world, 1)
+    before_ms = true_ms()
+    with mock.patch.object(service, "read_clock", return_value=None):
+        await survivor.recover()
+        assert (await world.clerk().get_entry("key", timeout=30)).version > token_ceiling(before_ms)
+
+
+@in_world(groups=(), replicas=1, controllers=1)
+async def test_a_wrong_time_from_before_the_feature_level_binds_no_later_entry(world):
+    await join_as_old_group(world, Feature.CLUSTER_TIME.level - 1)
+    world.of(CONTROLLER)[0].skew_ms = 0
+    (process,) = world.of(1)
+    process.skew_ms = DAY_MS
+    clerk = world.clerk()
+    await clerk.put("key", "value")
+    await asyncio.gather(request_level(process, Feature.CLUSTER_TIME.level), clerk.put("key", "value"))
+    assert abs(await dating_error_ms(world, clerk)) <= 1000

@@ -118,7 +118,11 @@ def new_group(gid):
     return group.capture(has_applied=True)
 
 
-VOTED_TIME = SimpleNamespace(has_voted=True, observe=lambda time_ms: None)
+async def _has_vote():
+    """The search has no clocks to wait for."""
+
+
+VOTED_TIME = SimpleNamespace(has_voted=True, require_vote=_has_vote, observe=lambda time_ms: None)
 
 
 class Engine(MemoryEngine):

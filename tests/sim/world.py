@@ -129,7 +129,8 @@ class World(Inspection):
     def _add(self, gid: int, replica: int, peers: dict[int, str]) -> Process:
         process = Process(gid, replica, peers[replica], peers, SimDisk(self.rng))
         process.promises = DurabilityChecker(process.disk)
-        process.skew_ms = self.rng.randrange(-2000, 2000)
+        # No two clocks differ by so much that `status` reports it. `faults/` injects larger errors.
+        process.skew_ms = self.rng.randrange(-2000, 2000) // 2
         process.rate = 1.0 + self.settings.drift * self.rng.uniform(-1, 1)
         self.processes[process.address] = process
         return process

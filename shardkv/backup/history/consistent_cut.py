@@ -1,9 +1,11 @@
 """Computes a consistent cut of the groups' logs, which divides no transaction and no migration.
 
-Each log is first cut off by the clocks of its own leaders, which differ a little. So one participant of a
-two-phase commit may have committed before the chosen time, while the log of another ends before its vote. The
-other log is then extended up to the vote. The vote preceded the commit, so an extension never goes beyond what
-another group already depends on, and the iteration terminates.
+Each log is first cut off at a time. With the cluster time (`server/cluster_time/`), that cut is consistent.
+
+Earlier entries have the times of their own leaders, which differ a little. So one participant of a two-phase
+commit may have committed before the chosen time, while the log of another ends before its vote. The other log
+is then extended up to the vote. The vote preceded the commit, so an extension never goes beyond what another
+group already depends on, and the iteration terminates.
 
 A migration ends with a *handover*: the source freezes the shard, the target installs its last chunk, and the
 source releases it. Each phase depends on the one before in the same way. Without the install, a released shard

@@ -58,6 +58,8 @@ from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.protocol.messages import Index, Term
 
 TOLERANCE_MS = 2000  # Clocks that differ by less than this all count as correct.
+# Two correct clocks may differ by this much, so a restore examines the entries this far around its time.
+WINDOW_MS = 2 * TOLERANCE_MS
 # A change of the offset up to this size does not end a run. It is well below the tolerance, so that a few such
 # changes do not add up to a wrong clock.
 JITTER_MS = TOLERANCE_MS // 4
@@ -158,6 +160,7 @@ class EntryTimes:
         self._wall = array("q")  # The leader's wall clock in ms.
         self._readings: dict[int, Reading] = {}  # The keys are positions, in ascending order.
         self._cached_times: array[int] | None = None
+        self._contradictions: list[int] = []  # The positions of the samples on both sides of each one.
 
     def add(self, index: Index, term: Term, clock_ms: int, wall_ms: int) -> None:
         """Add the timestamp of entry `index`."""
@@ -196,11 +199,17 @@ class EntryTimes:
         samples = zip(self._index, self._times(), strict=True)
         return max((at_ms for index, at_ms in samples if index != NO_INDEX), default=0)
 
+    def contradictions_ms(self) -> list[int]:
+        """The times around which the clocks contradict each other, so that the estimate is a guess."""
+        times = self._times()
+        return [times[position] for position in self._contradictions]
+
     def _times(self) -> array[int]:
         """The estimated wall time of every sample. It is cached until the next one is added."""
         if self._cached_times is None:
             runs = self._runs()
             _mark_suspects(runs)
+            self._contradictions = self._find_contradictions(runs)
             if any(run.is_suspect for run in runs):
                 _correct_outliers(runs, _best_chain(runs))
             times = self._cached_times = array("q")
@@ -212,6 +221,19 @@ class EntryTimes:
                 if index >= self._exact_from:
                     times[position] = self._wall[position]
         return self._cached_times
+
+    def _find_contradictions(self, runs: list[_Run]) -> list[int]:
+        """Call this before the outliers are corrected."""
+        exact = (position for position, index in enumerate(self._index) if index >= self._exact_from)
+        first_exact = next(exact, len(self._index))
+        positions: list[int] = []
+        start = 0  # The position of the later run's first sample.
+        for earlier, later in pairwise(runs):
+            start += earlier.samples
+            is_estimated = start < first_exact and NO_TERM not in (earlier.term, later.term)
+            if is_estimated and not _can_follow(earlier, later):
+                positions += start - 1, start
+        return positions
 
     def _runs(self) -> list[_Run]:
         """Divide the samples into runs, and correct the measured ones."""

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.history.archive import READ_AHEAD_OBJECTS, ArchivedGroup, ArchivedLog, Segment, Watermark
 from shardkv.backup.history.consistent_cut import EntryEvents, events_in
-from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes
+from shardkv.backup.history.entry_times import TOLERANCE_MS, WINDOW_MS, EntryTimes
 from shardkv.backup.history.log_samples import LogSamples, Sample, samples_in
 from shardkv.backup.manifest import BackupError, Damaged, Manifest
 from shardkv.backup.stores.read_ahead import read_ahead
@@ -140,12 +140,12 @@ class History:
     async def read(
         self, store: Store, at_ms: int, backup_anchor: Sample | None, has_cluster_time: bool
     ) -> None:
-        """Prepare `cutoff` for the times within `TOLERANCE_MS` of `at_ms`. Raises BackupError."""
-        earliest_ms, latest_ms = at_ms - TOLERANCE_MS, at_ms + TOLERANCE_MS
+        """Prepare `cutoff` for the times within `WINDOW_MS` of `at_ms`. Raises BackupError."""
+        earliest_ms, latest_ms = at_ms - WINDOW_MS, at_ms + WINDOW_MS
         watermark, end_anchor = self._watermark, None
         if watermark is not None and watermark.clock_ms:
             end_anchor = Sample(watermark.last_index, watermark.term, watermark.clock_ms, watermark.time_ms)
-        samples = LogSamples(latest_ms, backup_anchor, end_anchor)
+        samples = LogSamples(at_ms + TOLERANCE_MS, backup_anchor, end_anchor)
         if has_cluster_time:
             samples.exact_from = self.after + 1
         self.segments = await self._scan(store, samples, to_end=self._is_at_end(latest_ms))
@@ -224,6 +224,10 @@ class History:
         return events
 
     # ---- The last entry at a time
+
+    def contradictions_near(self, at_ms: int) -> list[int]:
+        """The times within `WINDOW_MS` of this one at which the entries' clocks contradict each other."""
+        return [each for each in self._entry_times.contradictions_ms() if abs(each - at_ms) <= WINDOW_MS]
 
     def cutoff(self, until_ms: int) -> Cutoff:
         """Find the last entry at a point in time, and check that the archive proves it to be the last."""

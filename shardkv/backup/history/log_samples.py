@@ -13,7 +13,7 @@ from math import inf
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history.entry_times import JITTER_MS, TOLERANCE_MS, EntryTimes, Reading
+from shardkv.backup.history.entry_times import JITTER_MS, TOLERANCE_MS, WINDOW_MS, EntryTimes, Reading
 from shardkv.raft.machine import STAMP, unstamp
 from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, Term
@@ -49,11 +49,12 @@ def samples_in(entries: Iterable[pb.LoggedEntry], after: Index) -> Iterator[Samp
 
 
 class LogSamples:
-    """The samples of one log that are needed to date its entries up to `until_ms`."""
+    """The samples of one log that are needed to date its entries up to `until_ms`, and in the window."""
 
     def __init__(self, until_ms: int, backup: Sample | None, watermark: Sample | None) -> None:
-        """`backup` and `watermark` are the anchors."""
+        """`until_ms` is `TOLERANCE_MS` after a restore's time. `backup` and `watermark` are the anchors."""
         self._until_ms = until_ms
+        self._window_end_ms = until_ms + WINDOW_MS - TOLERANCE_MS
         self._backup = backup
         self._watermark = watermark
         newest_anchor = watermark or backup
@@ -63,7 +64,8 @@ class LogSamples:
         self._readings: list[Reading] = []
         self._recent: deque[Sample] = deque(maxlen=CONTEXT_SAMPLES)
         self._since_change = 0  # The number of samples since the leader or the offset has changed.
-        self._later = 0  # The number of consecutive samples at the end that are certainly after `until_ms`.
+        self._later = 0  # The number of consecutive samples at the end that are certainly after the window.
+        self.has_passed_target = False  # Whether the rest of the log was certainly written after `until_ms`.
 
     def add(self, sample: Sample) -> None:
         """Add the next sample in log order. It may be dropped."""
@@ -77,7 +79,8 @@ class LogSamples:
             self._kept.add(sample)
         self._recent.append(sample)
         self._since_change += 1
-        self._later = self._later + 1 if self._is_certainly_later(sample) else 0
+        self._later = self._later + 1 if self._is_certainly_later(sample, self._window_end_ms) else 0
+        self.has_passed_target = self._is_certainly_later(sample, self._until_ms)
 
     def add_readings(self, readings: Iterable[pb.ClockReading]) -> None:
         """Add the readings of a segment, before its samples."""
@@ -97,7 +100,7 @@ class LogSamples:
         """Add samples in any order, and drop none of them."""
         self._kept.update(samples)
 
-    def _is_certainly_later(self, sample: Sample) -> bool:
+    def _is_certainly_later(self, sample: Sample, until_ms: int) -> bool:
         """Whether the sample's wall clock is after `until_ms`, and a second source confirms that clock.
 
         Otherwise the clock may be ahead, or the group may lag after an outage. Only later entries tell which.
@@ -105,11 +108,11 @@ class LogSamples:
         whose contradiction was left unread.
         """
         if sample.entry >= self.exact_from:
-            return sample.wall_ms > self._until_ms  # The cluster time never falls.
+            return sample.wall_ms > until_ms  # The cluster time never falls.
         # The group's time slews towards a clock that stays ahead, so then only a reading shows the error.
         reading = self._readings[-1] if self._readings else None
         ahead_ms = max(0, reading.error_ms) if reading else 0
-        if sample.wall_ms - ahead_ms <= self._until_ms:
+        if sample.wall_ms - ahead_ms <= until_ms:
             return False
         if reading is not None and reading.term == sample.term:
             measured_offset_ms = reading.wall_ms - reading.clock_ms
@@ -120,11 +123,6 @@ class LogSamples:
         # The group's time confirms nothing if it is ahead itself, as after a first leader with a wrong clock.
         is_group_ahead = self._anchor_offset_ms < -TOLERANCE_MS
         return abs(sample.offset_ms) <= TOLERANCE_MS and not is_group_ahead
-
-    @property
-    def has_passed_target(self) -> bool:
-        """Whether the last sample, and so the rest of the log, was written after `until_ms`."""
-        return self._later > 0
 
     @property
     def is_sufficient(self) -> bool:

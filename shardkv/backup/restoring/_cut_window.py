@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 
 from shardkv.backup.history.archive import ArchivedGroup
 from shardkv.backup.history.consistent_cut import EntryEvents, ParticipantId, consistent_cut
+from shardkv.backup.history.entry_times import WINDOW_MS
 from shardkv.backup.history.log_reader import History
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
@@ -50,13 +51,28 @@ class IncompleteCut(BackupError):
 
 @dataclass(slots=True)
 class CutWindow:
-    """What the groups' logs show within the clocks' tolerance of a restore's time."""
+    """What the groups' logs show within `WINDOW_MS` of a restore's time."""
 
     histories: Mapping[ArchivedGroup, History] = field(default_factory=dict)
     events: dict[ArchivedGroup, list[EntryEvents]] = field(default_factory=dict)
     # These two have the participants whose votes or commits may be too old for `events`.
     waiting: dict[ParticipantId, ParticipantList] = field(default_factory=dict)
     committed_earlier: set[Transaction] = field(default_factory=set)
+
+    def check_clocks(self, at_ms: int) -> None:
+        """Raise BackupError if a clock was set near this time, while the groups depended on each other.
+
+        The error of such an entry's time is unknown, so what it depends on may lie outside the window.
+        """
+        if not (any(self.events.values()) or self.waiting):
+            return
+        for name, history in self.histories.items():
+            if near_ms := history.contradictions_near(at_ms):
+                raise BackupError(
+                    f"the clock of group {name.gid} was set at about {format_time(min(near_ms))}, so a restore "
+                    f"of {format_time(at_ms)} could divide a transaction or a move: choose a time before "
+                    f"{format_time(min(near_ms) - WINDOW_MS)} or after {format_time(max(near_ms) + WINDOW_MS)}"
+                )
 
     def note_participants(self, group: RebuiltGroup) -> None:
         """Record the participants that a group has now, because later entries may make it forget them."""

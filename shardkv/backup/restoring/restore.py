@@ -9,8 +9,9 @@ is written to the cluster until all these checks have passed.
 A migration's target may have lost the end of its log before that was archived. The newest archived copy of the
 shard is then the one that its source has deleted, so the source is rebuilt a second time, without the deletion.
 
-Limitation: if the clocks of two groups differ, a shard that migrated between them at the target time is
-restored by the clock of one of them.
+The cluster time follows causality (`server/cluster_time/`), so the entries up to any time are a consistent cut.
+The entries around that time are still examined (`_cut_window.py`), because one group's archive may end there.
+They extend the cut only if they lack the cluster time: below its feature level, or from a clerk before 0.18.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from shardkv.backup.history.consistent_cut import (
     committed_transactions,
     consistent_cut,
 )
-from shardkv.backup.history.entry_times import TOLERANCE_MS
+from shardkv.backup.history.entry_times import TOLERANCE_MS, WINDOW_MS
 from shardkv.backup.history.incidents import has_drained
 from shardkv.backup.history.last_holders import GroupShards, HeldRange, held_ranges
 from shardkv.backup.history.log_reader import History, read_history
@@ -96,6 +97,8 @@ class Restore:
         # The entries in that window that have installed a migrated shard, each with the migration's source.
         self._installs: dict[EntryId, tuple[Handover, Group]] = {}
         self._freezes: dict[EntryId, Group] = {}  # Those that have frozen one, each with the target.
+        # The installs whose sources were not read, each with its epoch and its keys.
+        self._unread_installs: dict[EntryId, tuple[int, tuple[bytes, bytes]]] = {}
 
     @property
     def _store(self) -> Store:
@@ -120,6 +123,7 @@ class Restore:
         """
         self._lost_range = lost_range
         self._window, self._installs, self._freezes = CutWindow(), {}, {}
+        self._unread_installs = {}
         failures_ms = failures_ms or {}
         if at_ms == manifest.time_ms:
             at_ms = None  # The backup itself shows that time, so no archive is needed.
@@ -262,13 +266,15 @@ class Restore:
             cutoffs[name] = cutoff.last
             group.failure = cutoff.failure
             if len(histories) > 1:
-                # Correct clocks differ by up to the tolerance. So only within it can one group's cutoff include
+                # Correct clocks differ by up to the window. So only within it can one group's cutoff include
                 # a step of a transaction that depends on a step after another group's cutoff.
-                first = history.cutoff(at_ms - TOLERANCE_MS).last
-                last = history.cutoff(at_ms + TOLERANCE_MS).last
+                first = history.cutoff(at_ms - WINDOW_MS).last
+                last = history.cutoff(at_ms + WINDOW_MS).last
                 await self._replay(group, history, first)  # This rejects a newer level before it is parsed.
                 events[name] = await history.transaction_events(self._store, first, last)
                 window.note_participants(group)
+        if self._lost_range is None:
+            window.check_clocks(at_ms)
         cutoffs = await self._replay_cut(cutoffs)
         while True:  # Replaying an install from an unread source can reveal further dependencies.
             needed = consistent_cut(cutoffs | self._overdue_installs(cutoffs, at_ms), events)
@@ -320,6 +326,7 @@ class Restore:
             if self._watermark_if_unread(source):
                 pulled = group.machine.ownership.descriptors[step.shard]
                 inherited_range = pulled.start, pulled.end
+                self._unread_installs[group.name, index] = step.epoch, inherited_range
         if step.phase is Phase.FREEZE and (target := _peer_in(group, step, State.LENDING)):
             self._freezes[group.name, index] = target
         await self._replay(group, history, index)
@@ -352,6 +359,20 @@ class Restore:
                 is_lending = descriptor is not None and descriptor.epoch == install.epoch and descriptor.serves
                 return not group.failure and (is_behind or is_lending)
         return False
+
+    def _has_earlier_server(self, epoch: int, key_range: tuple[bytes, bytes]) -> bool:
+        """Whether a group still serves some of the keys of a migration, which it had given to the source.
+
+        The source may have merged or split them, so that their shard has another id now.
+        """
+        return any(
+            descriptor.serves
+            and descriptor.epoch < epoch
+            and overlap(descriptor.start, descriptor.end, *key_range)
+            for group in self._groups.values()
+            if not group.failure
+            for descriptor in group.machine.ownership.descriptors.values()
+        )
 
     async def _rebuild_released_shards(self, source: RebuiltGroup, manifest: Manifest) -> None:
         """Add the copies that `source` has deleted, although no log shows that their targets served them."""
@@ -401,13 +422,14 @@ class Restore:
         lacking_votes = [each for each in committed if not are_complete(holders, [each])]
         unwanted = self._window.commits_of(lacking_votes)
         unwanted += [entry for entry, migration in self._installs.items() if self._lacks_freeze(*migration)]
+        unwanted += [entry for entry, keys in self._unread_installs.items() if self._has_earlier_server(*keys)]
         self._reject_entries(unwanted, manifest)
 
     def _reject_entries(self, unwanted: Collection[EntryId], manifest: Manifest) -> None:
         """If there are any such entries, raise IncompleteCut with the last time before them."""
         if unwanted:
             at_ms = self._target_ms
-            earliest_ms = max(manifest.time_ms, at_ms - TOLERANCE_MS)  # The backup's own cut is complete.
+            earliest_ms = max(manifest.time_ms, at_ms - WINDOW_MS)  # The backup's own cut is complete.
             raise IncompleteCut(at_ms, self._window.last_time_without(unwanted, earliest_ms, at_ms))
 
     def _held_ranges(self, when: str) -> list[HeldRange]:

@@ -20,7 +20,10 @@ from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.clock_poll import CLOCK_POLL, machine_of, read_clock, reply_to_clock_poll
 from shardkv.wire.util.backoff import next_delay
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel
+
+log = logger_of(__name__)
 
 # The interval between two polls grows from the first to the second, and begins again after a step of our clock.
 POLL_SECONDS = (1.0, 60.0)
@@ -30,6 +33,8 @@ MIN_POLL_SECONDS = 0.1
 POLL_TIMEOUT_SECONDS = 2.0
 # A write waits for a poll that may change the time by much, but only until the poll has taken this long.
 MAX_WAIT_SECONDS = 0.25
+# A recovery waits this long for another machine's clock.
+MAX_VOTE_WAIT_SECONDS = 10.0
 # A step of this size is such a change. All clocks may have stepped, or the machine may have been suspended.
 LARGE_STEP_MS = 1000
 # Another group's time is ignored if it is this far ahead of every clock, so that no caller can ruin ours.
@@ -132,6 +137,16 @@ class ClusterTime(Service):
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await self._poll_ended.wait()
+
+    async def require_vote(self) -> None:
+        """Wait for a vote, for a step that must not be dated too early. In the end, our clock votes alone."""
+        deadline = self._now() + MAX_VOTE_WAIT_SECONDS
+        while not self._physical.has_voted and self._now() < deadline:
+            self._request_poll()
+            await asyncio.sleep(MIN_POLL_SECONDS)
+        if not self._physical.has_voted:
+            log.warning("no other machine has replied with its time, so this group uses this machine's clock")
+            self._physical.vote([], self._machine.wall_ms)
 
     def on_tick(self) -> None:
         if self._physical.step_ms() > AGREEMENT_MS:

@@ -153,8 +153,7 @@ class Reconciler:
             self._found.horizon = config.num
         if self.machine.has_cluster_time and not self.machine.recovered_through:
             # `shardkv recover` has only its own machine's clock, so it has left the new floors to this leader.
-            if not self.time.has_voted:
-                return
+            await self.time.require_vote()
             await self.replica.propose(commands.skip_tokens(commands.Skip.FINAL))
         if self.gate.may_be_outdated:
             await self._confirm_takeovers(config)

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from itertools import cycle
+from unittest import mock
+
+from shardkv.wire.util.tasks import cancel_and_wait
 
 HOUR_MS = 3_600_000
 SetError = Callable[[int], None]  # It sets how far the clock is ahead, in ms.
@@ -48,3 +54,29 @@ async def set_clocks_right(world) -> None:
     for process in world.processes.values():
         if process.gid and process.server is not None:
             await process.group.cluster_time.wait_for_poll()
+
+
+def set_apart(world, gid: int, ahead_ms: int) -> None:
+    """Let a group of one drift ahead, as one does that reaches no other machine for a long time."""
+    (process,) = world.of(gid)
+    physical = process.group.cluster_time._physical
+    now_ms = physical.now_ms
+    physical.now_ms = lambda: now_ms() + ahead_ms
+
+
+@asynccontextmanager
+async def wrong_clock(process, fault: str):
+    """Give a server's clock one of the `FAULTS`."""
+    task = asyncio.create_task(FAULTS[fault](partial(setattr, process, "skew_ms")))
+    try:
+        yield
+    finally:
+        await cancel_and_wait(task)
+
+
+@contextmanager
+def wrong_callers_clock(error_ms: int):
+    """Make the clock of the clerks and the commands wrong. The servers have clocks of their own."""
+    true_time = time.time
+    with mock.patch.object(time, "time", side_effect=lambda: true_time() + error_ms / 1000):
+        yield

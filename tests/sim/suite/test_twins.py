@@ -140,6 +140,7 @@ def test_a_field_that_the_controllers_do_not_load_is_found(monkeypatch):
         await world.settle(5.0)
 
     monkeypatch.setattr(ControllerMachine, "load_in_steps", planted)
+    monkeypatch.setattr("tests.sim.checks.twins.REOPEN_BEFORE_OTHER_ENTRY", (1.0,))
     with pytest.raises(AssertionError, match=f"the controllers {DIFFERS}.*\nthe field known differs"):
         scenario()
 
