@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -290,18 +290,23 @@ async def _latest_map(controller: ControllerClient, calls: GroupCalls, deadline:
 async def _reachable_groups(
     controller: ControllerClient, calls: GroupCalls, leaving: frozenset[Gid], deadline: float
 ) -> dict[Gid, Group]:
-    """Those of these departed groups that have a leader. The log of any other one counts as a gap.
+    """Those of these departed groups that have or can elect a leader. The log of any other one is a gap.
 
     Raises Retriable at the deadline, because a search that was cut short proves no gap.
     """
     if not leaving:
         return {}
     reachable: dict[Gid, Group] = {}
+    replies = Counter[Gid]()
 
     def on_status(gid: Gid, address: str, status: ReplicaStatus) -> None:
-        if status.leader and status.config_num:  # A group on empty disks has no map, and no log.
+        if status.applied_index and not status.config_num:
+            return  # The group has started on empty disks. After a mere restart, it may have applied nothing.
+        replies[gid] += 1
+        if status.leader or 2 * replies[gid] > len(located[gid].addresses):
             reachable[gid] = located[gid]
             calls.router.learn_addresses(gid, located[gid].addresses)
+        if status.leader:
             calls.router.learn_leader(gid, status.leader)
         if len(reachable) == len(located):
             asking.cancel()  # A replica that is down must not delay every listing.

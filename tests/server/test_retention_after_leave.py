@@ -53,7 +53,7 @@ async def test_history_watches_and_undo_read_the_logs_of_groups_that_have_left(w
         assert NEEDED in await leave(world, gid)
     await world.clerk().put("a/1", "3")
     await restart_without_buffers(world)
-    world.network.isolate(world.of(gid)[0].address, world.processes.keys())
+    world.kill(await world.leader(gid))
 
     assert [value for _, _, value in await listed(world.clerk(), "a/", since)] == [b"1", b"2", b"3"]
     async with world.clerk().watch("a/", after=token) as events:
