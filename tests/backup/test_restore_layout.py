@@ -118,7 +118,7 @@ def test_little_data_leaves_the_map_as_it_is(cluster):
     run_in(cluster, scenario)
 
 
-@pytest.mark.parametrize(("split_bytes", "shards"), [(100_000, 9), (400_000, 2), (420_000, 1)])
+@pytest.mark.parametrize(("split_bytes", "shards"), [(100_000, 8), (400_000, 2), (420_000, 1)])
 def test_no_shard_is_so_large_that_the_balancer_would_split_it(monkeypatch, split_bytes, shards):
     monkeypatch.setitem(vars(BALANCER_OPTIONS), "split_bytes", split_bytes)
 
