@@ -41,7 +41,7 @@ class PlanFileError(OSError):
     """The plan's temporary file cannot be created, written or read."""
 
 
-_FACTS = ChangeFacts._fields
+_FACTS = ChangeFacts.__match_args__
 _STORED_FIELDS = KeyRecord.__match_args__[:-2]  # The remaining two are `unit` and `previous`.
 # The previous value is the last column, so that reading the others does not read its pages.
 _SCHEMA = (
@@ -93,7 +93,7 @@ class UndoPlan:
         if has_all_transactions:
             self._execute(_DATE_BY_VOTES)
         self._execute("CREATE INDEX by_key ON changes (key)")
-        numbered = ((row[0], ChangeFacts._make(row[1:])) for row in self._execute(_SELECT_CHANGES))
+        numbered = ((row[0], ChangeFacts(*row[1:])) for row in self._execute(_SELECT_CHANGES))
         stored_fields = attrgetter(*_STORED_FIELDS)
         for _, changes in groupby(numbered, key=lambda each: each[1].key):
             record, transactions = fold(changes, period_ms)

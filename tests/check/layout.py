@@ -189,6 +189,7 @@ PURE = {
     "wire/kv/ttl.py",
     "wire/util/text.py",
     "wire/upgrades.py",
+    "wire/kv/versions.py",
     "wire/kv/watches.py",
 }
 PURE_MODULES = {

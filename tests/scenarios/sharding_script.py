@@ -15,6 +15,7 @@ from shardkv.state.stored_descriptors import StoredDescriptors
 from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.causality import pop_log_time
 from shardkv.wire.kv.transactions import PREPARES, ResolveAction, unpack_participant_reply
 from tests.check import linearizability
 from tests.server.migrations import partition
@@ -146,6 +147,7 @@ class ShardingScript:
         sender = self.world.processes.get(source)
         name = f"group {sender.gid}" if sender else "clerk"
         _, replies = frames.unpack_reply(reply)
+        pop_log_time(replies)
         for section, section_reply in zip(frames.unpack_sections(frame), replies, strict=True):
             line = f"{name} → group {gid}: {describe_exchange(section, section_reply)}"
             if line not in self.output:

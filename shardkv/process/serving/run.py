@@ -50,7 +50,7 @@ from shardkv.raft.leadership.preference import keep_preferred_leader
 from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
-from shardkv.raft.replica import Replica, wall_ms
+from shardkv.raft.replica import Replica, record_log_extent, wall_ms
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport
 from shardkv.shardctrler import shardctrler_pb2 as ctl_pb
 from shardkv.shardctrler.server import ControllerServer
@@ -141,7 +141,7 @@ async def serve(options: ProcessOptions) -> None:
             tasks.append(asyncio.create_task(certificates.watch()))
         await process.serve()
         with suppress(OSError):  # The earlier record remains true.
-            await replica.node.writer.wal.recorder.record()
+            await record_log_extent(replica)
     except CorruptState as corruption:  # The running replica has found corruption.
         error = with_relative_path(directory.path, corruption)
         raise StateCorrupted(error, await try_record_corruption(directory, error)) from None
