@@ -238,3 +238,17 @@ async def test_a_wrong_time_from_before_the_feature_level_binds_no_later_entry(w
     await clerk.put("key", "value")
     await asyncio.gather(request_level(process, Feature.CLUSTER_TIME.level), clerk.put("key", "value"))
     assert abs(await dating_error_ms(world, clerk)) <= 1000
+
+
+@in_world(groups=(), replicas=1, controllers=1)
+async def test_a_recovery_ignores_a_wrong_time_from_before_the_feature_level(world):
+    await join_as_old_group(world, Feature.CLUSTER_TIME.level - 1)
+    world.of(CONTROLLER)[0].skew_ms = 0
+    (process,) = world.of(1)
+    process.skew_ms = DAY_MS
+    await world.clerk().put("key", "value")
+    await request_level(process, Feature.CLUSTER_TIME.level)
+    process.skew_ms = 0
+    await process.group.machine.flush()  # The log still has the entries, but the stored state is past them.
+    await Survivor(world, 1).recover()
+    assert abs(await dating_error_ms(world, world.clerk())) <= 1000
