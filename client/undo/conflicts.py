@@ -57,7 +57,7 @@ class Conflicts:
             self._held_back.clear()
         if decision.outcome in _CAUSE_OF:
             self._found[_CAUSE_OF[decision.outcome]].add(quoted(record.key))
-        elif record.is_written_later and decision.outcome is UndoOutcome.UNCHANGED:
+        elif decision.is_written_back:
             self._held_back[Cause.WRITTEN_BACK].add(quoted(record.key))
         if record.is_outside:
             partner = f" with {quoted(record.outside_key)}" if record.outside_key else ""

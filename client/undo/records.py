@@ -87,8 +87,12 @@ def facts_of(change: TimedChange) -> ChangeFacts:
 def fold(changes: Iterable[tuple[int, ChangeFacts]], period_ms: range) -> tuple[KeyRecord | None, list[int]]:
     """Fold a key's numbered changes. Returns its record, if it has changed in the period, and the ids of the
     transactions that have changed it then.
+
+    A key that has merely expired in the period, and was written later, has nothing to revert. It gets no
+    record, so that it is not in the way of the other keys.
     """
     record = None
+    has_only_expired = True
     transactions = []
     for number, change in changes:
         is_in_period = change.wall_ms in period_ms
@@ -106,8 +110,12 @@ def fold(changes: Iterable[tuple[int, ChangeFacts]], period_ms: range) -> tuple[
         record.was_lock |= bool(change.replaces_lock)
         if not is_in_period:
             record.is_written_later |= not change.is_expiry
-        elif change.transaction_id:
+            continue
+        has_only_expired &= bool(change.is_expiry)
+        if change.transaction_id:
             transactions.append(change.transaction_id)
+    if record is not None and record.is_written_later and has_only_expired:
+        return None, []
     return record, transactions
 
 

@@ -31,6 +31,7 @@ class Decision(NamedTuple):
     outcome: UndoOutcome
     version: int = ABSENT  # The version of the entry on which the decision rests.
     write: tuple[int, bytes] | None = None  # The kind and the argument of the write that reverts the key.
+    is_written_back: bool = False  # Whether a change after the period has left the key in its earlier state.
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,9 +58,10 @@ class UndoRules:
             if current is None or not is_as_logged:
                 return Decision(UndoOutcome.WRITTEN_LATER)
             previous = current.value
+        is_written_later = record.is_written_later or not is_as_logged
         if self._is_as_before(record, previous, ttl, current):
-            return Decision(UndoOutcome.UNCHANGED, version)
-        if record.is_written_later or not is_as_logged:
+            return Decision(UndoOutcome.UNCHANGED, version, is_written_back=is_written_later)
+        if is_written_later:
             return Decision(UndoOutcome.WRITTEN_LATER)
         # In a log without changes of TTLs, either the mistake or a later `expire` may have removed the TTL. No
         # key is deleted on that guess.

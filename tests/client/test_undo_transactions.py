@@ -185,3 +185,22 @@ def test_an_undo_of_any_period_keeps_the_sum_of_concurrent_transfers(seed):
         assert await stored(clerk) == dict.fromkeys(accounts, "100")
 
     scenario()
+
+
+@one_group
+async def test_a_write_of_the_earlier_value_during_the_undo_is_in_the_way(world):
+    clerk = await retaining(world, a="100", b="100", c="100")
+    since, read_entries = await now(world), clerk._read_entries
+    await clerk.atomic().add("a", -50).add("b", 50).commit()
+
+    async def be_overtaken_and_read(*arguments):
+        if await clerk.get("c") == b"100":
+            await clerk.atomic().add("b", -50).add("c", 50).commit()
+        return await read_entries(*arguments)
+
+    with (
+        mock.patch.object(clerk, "_read_entries", be_overtaken_and_read),
+        pytest.raises(UndoConflict, match=r"1 key \('b'\) returned to the earlier state"),
+    ):
+        await clerk.undo("", since=since)
+    assert await stored(clerk) == {"a": "50", "b": "100", "c": "150"}

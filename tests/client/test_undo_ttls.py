@@ -143,3 +143,20 @@ async def test_before_level_14_no_key_is_deleted_on_a_guess(world):
     await clerk.expire("a", 100)
     result = await clerk.undo("", since=since)
     assert outcomes(result) == {"restored": "a"} and not result.warnings
+
+
+@one_group
+async def test_a_key_that_has_only_expired_in_the_period_is_not_in_the_way(world):
+    clerk = await retaining(world, setting="good")
+    for key in ("gone", "refilled"):
+        await clerk.put(key, "old", ttl=2)
+    since = await now(world)
+    await clerk.put("setting", "bad")
+    await asyncio.sleep(5)
+    until = await now(world)
+    await clerk.put("refilled", "new", ttl=100)
+    assert outcomes(await clerk.undo("", since=since, until=until)) == {
+        "restored": "setting",
+        "expired": "gone",
+    }
+    assert await stored(clerk) == {"refilled": "new", "setting": "good"}
