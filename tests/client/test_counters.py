@@ -97,5 +97,5 @@ async def test_put_if_absent_and_batches_report_the_result_of_each_write(
     spoiled.put("k", "x")
     spoiled.incr("k")
     with pytest.raises(BatchError) as raised:
-        await spoiled.__aexit__(None)
+        await spoiled.execute()
     assert raised.value.outcomes[:2] == (6, None) and isinstance(raised.value.outcomes[2], NotANumber)

@@ -304,7 +304,7 @@ async def test_only_writes_that_were_not_sent_are_reported_as_busy(
     for n in range(25):
         batch.put(f"key-{n:02}", "v")
     with pytest.raises(BatchError) as raised:
-        await batch.__aexit__(None)
+        await batch.execute()
     outcomes = raised.value.outcomes
     assert list(outcomes) == batch.results
     assert [type(outcome) for outcome in outcomes] == [type(None)] * 10 + [Busy] * 15
@@ -329,10 +329,10 @@ async def test_a_batch_reports_the_outcome_of_each_write(group: OneGroup, clerk:
     batch.put("j", "unknown")
     batch.put("k", "unknown")
     with pytest.raises(BatchError) as raised:
-        await batch.__aexit__(None)
+        await batch.execute()
     assert all(isinstance(outcome, OutcomeUnknown) for outcome in raised.value.outcomes)
     assert "2 may have been" in str(raised.value)
-    batch = clerk.batch()
+    batch = await clerk.batch().__aenter__()
     batch.put("k", "not sent")
     await batch.__aexit__(RuntimeError)
     assert batch.results == []

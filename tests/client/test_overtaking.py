@@ -128,14 +128,14 @@ def test_a_write_in_between_lets_no_write_overtake(lock, version):
     check_under_lock(lock, version, KINDS, [ABANDON, DELETE_RANGE, EXPIRE, frames.TRANSACT_FULL], KINDS)
 
 
-def group_with_a_shared_lock():
-    group = DrivenMachine()
+def group_with_a_shared_lock(**options):
+    group = DrivenMachine(**options)
     LOCKS["shared lock"](group)
     return group
 
 
 def test_an_expire_in_a_frame_of_an_earlier_version_keeps_its_effect():
-    group = group_with_a_shared_lock()
+    group = group_with_a_shared_lock(level=13)  # From level 14 on, every frame keeps the order.
     section = group.section(*writes_of([PUT, EXPIRE]))
     assert group.send(section, version=frames.KEY_VERSIONS_VERSION) == [Status.LOCKED, Status.NOT_FOUND]
 

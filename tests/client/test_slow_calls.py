@@ -64,7 +64,7 @@ async def test_a_known_cause_is_preferred_to_an_older_call_without_one(world: Wo
 @in_small_world
 async def test_short_waits_for_a_quota_add_up_only_if_they_are_frequent(world: World) -> None:
     clerk = world.clerk()
-    for seconds, pause, calls, expected in ((1.6, 5, 3, 0), (0.5, 0, 20, 1), (50, 0, 1, 2)):
+    for seconds, pause, calls, expected in ((1.6, 5, 3, 0), (0.5, 0, 20, 1), (30, 0, 2, 2)):
         for _ in range(calls):
             await reject_writes(world, QUOTA, seconds)
             await clerk.put("k", "v")

@@ -172,9 +172,12 @@ async def seconds_of_restore_beside_a_frozen_replica(world: World) -> float:
 
 @contextmanager
 def without_layout():
-    """Skip the steps of a restore that request the status of every replica."""
+    """Skip the steps of a restore that request the status or the time of every replica."""
     with patch.multiple(
-        "shardkv.backup.restoring.restore", lay_out=AsyncMock(), wait_for_freed_space=AsyncMock()
+        "shardkv.backup.restoring.restore",
+        lay_out=AsyncMock(),
+        wait_for_freed_space=AsyncMock(),
+        read_cluster_time=AsyncMock(return_value=1),
     ):
         yield
 

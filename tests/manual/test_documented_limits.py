@@ -22,6 +22,7 @@ from shardkv.shardctrler.access.accounts import MAX_PREFIXES, MAX_USERS
 from shardkv.shardctrler.admin_requests import MAX_ACCOUNTS_BYTES
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS
 from shardkv.wire.kv.transactions import (
+    MAX_GROUP_BYTES,
     MAX_KEYS,
     MAX_PART_KEYS,
     MAX_PARTICIPANT_BYTES,
@@ -67,6 +68,7 @@ def test_each_documented_limit_is_that_of_the_code():
         "Transaction's size": [MAX_SIZE_IN_VALUES, MAX_RANGES_BYTES],
         "Transaction's groups": [MAX_PARTS],
         "Transaction's data in one shard": [MAX_SHARD_BYTES],
+        "Transaction's data in one group": [MAX_GROUP_BYTES],
         "Value in a transaction": [MAX_PARTICIPANT_BYTES, MAX_UNSPLIT_BYTES],
         "Values that a gRPC `Txn` reads": [MAX_READ_BYTES],
         "Clerk's batch": [MAX_OUTSTANDING_PER_CALL],

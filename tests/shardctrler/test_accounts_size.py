@@ -30,6 +30,6 @@ def test_only_growth_beyond_the_limit_is_rejected(monkeypatch, prefix, excess_by
     requests = admin_requests.AdminRequests(None, SimpleNamespace(accounts=ACCOUNTS), *[None] * 5)
     if is_rejected:
         with pytest.raises(admin_requests.AdminRejection, match=f"the users would have {size:,} bytes"):
-            requests._check_accounts_size(request)
+            requests._check_accounts_size(lambda accounts: accounts.with_user(request))
     else:
-        requests._check_accounts_size(request)
+        requests._check_accounts_size(lambda accounts: accounts.with_user(request))
