@@ -181,7 +181,7 @@ class ClerkCore:
         )
         orphans = self.orphans.ahead_of(operation, may_overtake)
         if isinstance(operation, RangeDelete):
-            self.orphans.wide_writes[operation] = [operation.span]
+            self.orphans.add_wide_write(operation, [operation.span])
         if not orphans and isinstance(operation, Barrier):
             assert operation.waiter is not None
             operation.waiter.set_result((Status.OK, b""))
@@ -213,7 +213,7 @@ class ClerkCore:
         for claim, spans in writes:
             query = OutcomeQuery(claim, self.loop.time() + ABANDON_SECONDS, DETACHED)
             self.operations.add(query, WRITE_TRAFFIC)
-            self.orphans.wide_writes[query] = spans
+            self.orphans.add_wide_write(query, spans)
             self.deadlines.start()
             self.load_map()
 

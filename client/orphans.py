@@ -24,8 +24,8 @@ from typing import NamedTuple
 
 from shardkv.client.errors import Claim
 from shardkv.client.operation_table import OperationTable
-from shardkv.client.operations import DETACHED, Operation, TransactionOperation, Waiter, last_unfinished
-from shardkv.shardctrler.shard_map import inside
+from shardkv.client.operations import Operation, TransactionOperation, Waiter, last_unfinished
+from shardkv.client.span_index import SpanIndex
 from shardkv.wire.kv.frames import DELETE_RANGE, FIRST_KEY, GET, Status, pack_range
 from shardkv.wire.kv.watches import Span
 
@@ -60,14 +60,8 @@ class UnresolvedWrite(NamedTuple):
     spans: Sequence[Span]
 
 
-def _overlaps(spans: Iterable[Span], keys: Collection[bytes], others: Collection[Span]) -> bool:
-    """Return whether one of `spans` contains one of `keys`, or overlaps one of `others`."""
-    for start, end in spans:
-        if any(inside(key, start, end) for key in keys):
-            return True
-        if any(inside(start, *other) or inside(other[0], start, end) for other in others):
-            return True
-    return False
+def _spans_of_keys(keys: Iterable[bytes]) -> list[Span]:
+    return [(key, key + b"\0") for key in keys]
 
 
 class Orphans:
@@ -77,8 +71,15 @@ class Orphans:
         self._operations = operations
         # The writes that the chains of single keys do not cover, with the ranges that they may change.
         self.wide_writes: dict[Operation, Sequence[Span]] = {}
+        self._wide_index = SpanIndex[Operation]()  # It has the same writes and ranges.
         self.held: dict[Operation, list[Operation]] = {}  # Each has the orphans that it waits for.
         self._disowned: set[Operation] = set()  # Their waiters still wait, but the program's calls have ended.
+
+    def add_wide_write(self, write: Operation, spans: Sequence[Span]) -> None:
+        """Record the distinct ranges that a write may change. The first `release` after its end forgets it."""
+        self.wide_writes[write] = spans
+        for span in spans:
+            self._wide_index.add(span, write)
 
     def disown(self, keys: Iterable[bytes]) -> None:
         """Count the unfinished writes to these keys as orphans, because a call no longer waits for them."""
@@ -87,11 +88,8 @@ class Orphans:
 
     def may_exist(self, keys: Collection[bytes], spans: Collection[Span]) -> bool:
         """Return False only if no orphan touches these keys or ranges. Any thread may call this."""
-        for write, wide in list(self.wide_writes.items()):
-            waiter = write.waiter
-            has_no_caller = waiter is DETACHED or (waiter is not None and waiter.done())
-            if has_no_caller and _overlaps(wide, keys, spans):
-                return True
+        if self.wide_writes:  # Only the core's event loop may read their index.
+            return True
         return not self._operations.last_writes.keys().isdisjoint(keys) or bool(self._written_keys_in(spans))
 
     def keys_with_orphans(self, keys: Collection[bytes]) -> set[bytes]:
@@ -108,7 +106,7 @@ class Orphans:
         if isinstance(write, Barrier):
             return self._at(write.keys, write.spans) + self._wide_at(write.keys, write.spans)
         if not isinstance(write, TransactionOperation):
-            return self._wide_at([write.key], ()) if self.wide_writes else []
+            return self._wide_at([write.key], ())
         keys = [key for key, _ in write.body.expected if key not in write.written]
         spans = [(start, end) for start, end, _ in write.body.ranges]
         found = self._at([*keys, *write.written] if may_overtake else keys, spans)
@@ -144,13 +142,14 @@ class Orphans:
             claim = write.claim_if_sent()
             if claim is not None:
                 keys = write.written if isinstance(write, TransactionOperation) else [write.key]
-                spans = self.wide_writes.get(write) or [(key, key + b"\0") for key in keys]
+                spans = self.wide_writes.get(write) or _spans_of_keys(keys)
                 writes.append(UnresolvedWrite(claim, spans))
         return writes
 
     def _forget_finished_wide_writes(self) -> None:
         for write in [write for write in self.wide_writes if write.waiter is None]:
-            del self.wide_writes[write]
+            for span in self.wide_writes.pop(write):
+                self._wide_index.remove(span, write)
 
     def _is_orphan(self, write: Operation) -> bool:
         return write.waiter is not None and (write.has_outlived_its_call() or write in self._disowned)
@@ -172,6 +171,9 @@ class Orphans:
         return list(filter(self._is_orphan, writes))
 
     def _wide_at(self, keys: Collection[bytes], spans: Collection[Span]) -> list[Operation]:
-        self._forget_finished_wide_writes()
-        orphans = filter(self._is_orphan, self.wide_writes)
-        return [write for write in orphans if _overlaps(self.wide_writes[write], keys, spans)]
+        if not self.wide_writes:
+            return []
+        writes = {
+            write: None for span in (*_spans_of_keys(keys), *spans) for write in self._wide_index.find(span)
+        }
+        return list(filter(self._is_orphan, writes))

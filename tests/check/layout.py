@@ -68,7 +68,7 @@ FOLDERS = {
 # has the commit protocol, because only the dispatcher finds out whether a transaction spans several groups.
 CLERK_CORE = (
     *("client/core.py", "client/deadlines.py", "client/operation_table.py", "client/operations.py"),
-    "client/orphans.py",
+    *("client/orphans.py", "client/span_index.py"),
     *("client/errors.py", "client/legacy.py", "client/limits.py", "client/pipelining.py", "client/requests.py"),
     *("client/runtime/", "client/transport/"),
     *("client/txn/coordinator.py", "client/txn/covers.py", "client/txn/_part_sizes.py"),

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import suppress
+from random import Random
 from unittest.mock import patch
 
 import pytest
@@ -10,7 +11,9 @@ import pytest
 from shardkv import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, PermissionDenied, ShardClerk
 from shardkv.client._async import driver as async_driver
 from shardkv.client._sync import driver
+from shardkv.client.orphans import Orphans
 from shardkv.client.runtime.waiting import Wakeup
+from shardkv.client.span_index import SpanIndex
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, SETTLE
 from shardkv.wire.rpc.dialer import TcpDialer
@@ -185,15 +188,18 @@ async def test_a_range_delete_follows_an_acquisition_that_was_given_up(group, cl
         await clerk.delete_prefix("locks/", timeout=1)
 
 
-def test_a_new_event_loop_follows_the_writes_that_an_ended_one_has_left():
-    group = OneGroup()
-
+def clerk_for_many_loops(group):
     class Dialer(TcpDialer):
         def clone(self):
             return group
 
     with patch.object(async_driver, "TcpDialer", Dialer):
-        clerk = AsyncShardClerk(["c:1"])
+        return AsyncShardClerk(["c:1"])
+
+
+def test_a_new_event_loop_follows_the_writes_that_an_ended_one_has_left():
+    group = OneGroup()
+    clerk = clerk_for_many_loops(group)
     group.fate = lambda frame: LATE
     with pytest.raises(OutcomeUnknown):
         asyncio.run(clerk.atomic().put("a", "old").put("k", "old").commit(timeout=0.05))
@@ -201,6 +207,59 @@ def test_a_new_event_loop_follows_the_writes_that_an_ended_one_has_left():
     asyncio.run(clerk.put("k", "new"))
     group.arrive(group.late[0])
     assert group.value(b"k") == b"new"
+
+
+def counting_checks():
+    return patch.object(Orphans, "_is_orphan", autospec=True, side_effect=Orphans._is_orphan)
+
+
+def test_a_repeated_batch_checks_only_the_inherited_writes_to_its_own_keys():
+    group, size = OneGroup(), 200
+    clerk = clerk_for_many_loops(group)
+
+    async def load(value):
+        async with clerk.batch() as batch:
+            for number in range(size):
+                batch.put(f"k{number}", value)
+
+    async def leave_a_load():
+        loading = asyncio.create_task(load("old"))
+        while not group.late and not loading.done():
+            await asyncio.sleep(0)
+
+    group.fate = lambda frame: LATE
+    asyncio.run(leave_a_load())
+    group.fate = lambda frame: DONE
+    with counting_checks() as checks:
+        asyncio.run(load("new"))
+    assert 0 < checks.call_count <= size
+    group.arrive(group.late[0])
+    assert {group.value(b"k%d" % number) for number in range(size)} == {b"new"}
+
+
+@against_one_group
+async def test_concurrent_deletes_of_separate_ranges_do_not_check_each_other(group, clerk):
+    with counting_checks() as checks:
+        await asyncio.gather(*[clerk.delete_prefix(f"{number}/") for number in range(100)])
+    assert checks.call_count == 0
+
+
+def test_the_index_finds_exactly_the_ranges_with_a_common_key():
+    rng, index, added = Random(1), SpanIndex(), []
+
+    def keys_of(span):
+        start, end = span
+        return set(range(start[0], end[0] if end else 40))
+
+    for item in range(2000):
+        start = rng.randrange(30)
+        span = bytes([start]), b"" if rng.random() < 0.05 else bytes([start + rng.randint(1, 4)])
+        expected = [each for other, each in added if keys_of(other) & keys_of(span)]
+        assert sorted(index.find(span)) == expected
+        index.add(span, item)
+        added.append((span, item))
+        if len(added) > 12:
+            index.remove(*added.pop(rng.randrange(len(added))))
 
 
 def test_an_interrupted_batch_of_a_blocking_clerk_does_not_outlive_a_range_delete():
