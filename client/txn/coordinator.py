@@ -199,7 +199,7 @@ class Coordinator:
         self._loop = asyncio.get_running_loop()
         self._session: PartSession | None = None  # It numbers the parts of new attempts.
         # The fast-path transactions whose prepares are in flight. They get a task only if that attempt does not
-        # commit.
+        # commit. An undecided attempt whose task the program has cancelled goes on here too.
         self._fast_path: dict[CommitState, TransactionOperation] = {}
         self._deadline_timer: asyncio.TimerHandle | None = None  # This timer checks their deadlines.
         # The transactions that committed in this loop iteration. Their decisions are sent in the next one.
@@ -257,14 +257,41 @@ class Coordinator:
             del self._tasks[task]
             if state.reservation is not None:
                 state.reservation.leave()
+                state.reservation = None
             if task.cancelled():  # The task may have been cancelled before it began to wait for the votes.
                 state.cancel_requests()
             try:
                 state.report_task_result(task, self._is_closing)
             finally:
-                self._owner.finish_transaction(transaction)
+                if not (task.cancelled() and self._keep_querying(transaction, state)):
+                    self._owner.finish_transaction(transaction)
 
         task.add_done_callback(end)
+
+    def _keep_querying(self, transaction: Operation, state: CommitState) -> bool:
+        """After the program has cancelled a task, go on if later calls wait for an outcome that is unknown.
+
+        Return whether it does. This starts no task now, because the program may cancel until none is left.
+        """
+        if self._is_closing or not state.is_open or state.attempt.decision is not None:
+            return False
+        if isinstance(transaction, TransactionOperation):
+            state.is_decided = False
+            self._fast_path[state] = transaction
+            attempt = state.attempt
+            self._query_later(
+                state, [seq for seq in attempt.participants.numbers if seq not in attempt.statuses], 0.0
+            )
+            return True
+        if isinstance(transaction, OutcomeQuery) and state.is_detached:
+            self._loop.call_later(REJECTED_QUERY_SECONDS, self._repeat_query, transaction, state.deadline)
+            return True
+        return False
+
+    def _repeat_query(self, query: OutcomeQuery, deadline: float) -> None:
+        if query.waiter is not None:  # Otherwise the clerk was closed meanwhile.
+            query.deadline = deadline
+            self.begin(query)
 
     def withdraw(self, transaction: Operation, make_error: Callable[[], Exception]) -> None:
         """Fail a transaction if it is between two attempts, so that later writes to its keys need not wait."""
@@ -1137,6 +1164,11 @@ class CommitState:
             self.attempt.record_status(seq, ParticipantStatus.NO)
 
     # ---- Notifying the caller
+
+    @property
+    def is_detached(self) -> bool:
+        """Whether there never was a caller, as for a transaction that an ended event loop has left."""
+        return self._waiter is DETACHED
 
     def is_notified(self) -> bool:
         return self._is_notified or self._waiter.done()

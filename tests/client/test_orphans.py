@@ -14,6 +14,7 @@ from shardkv.client._sync import driver
 from shardkv.client.orphans import Orphans
 from shardkv.client.runtime.waiting import Wakeup
 from shardkv.client.span_index import SpanIndex
+from shardkv.client.txn.coordinator import Coordinator
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, SETTLE
 from shardkv.wire.rpc.dialer import TcpDialer
@@ -21,6 +22,7 @@ from tests.client.one_clerk import against_one_group
 from tests.client.one_group import DONE, LATE, LOST, OneGroup, operations
 from tests.helpers.cases import cases
 from tests.resp.simulated import SimulatedProxy, kind_of, multi
+from tests.sim.faults.cancellations import cancel_clerk_tasks
 from tests.sim.world import in_world
 
 KEY, FAR_KEY = "0/k", b"\xf0"  # These lie in different groups.
@@ -124,6 +126,38 @@ def test_a_delayed_write_does_not_land_after_a_later_call(earlier, is_cancelled)
             expected = await later(clerk)
             await asyncio.sleep(10)
             assert await clerk.get(KEY) == expected, name
+
+    scenario()
+
+
+@pytest.mark.parametrize("is_inherited", [False, True], ids=["own", "inherited"])
+def test_a_transaction_is_still_followed_after_the_program_has_cancelled_all_tasks(is_inherited):
+    """`asyncio.run` cancels them too, before the core is closed and lists its unresolved writes."""
+
+    @in_world(**TWO_GROUPS)
+    async def scenario(world):
+        await world.wait_for_levels()
+        clerk = world.clerk(timeout=30)
+        await clerk.atomic().put(KEY, "first").put(FAR_KEY, "").commit()
+        await asyncio.sleep(1)
+        deliver = hold_requests(world, is_from_earlier_call)
+        with (
+            patch.object(Coordinator, "_try_fast_path", return_value=False),  # That path has no task.
+            pytest.raises(OutcomeUnknown),
+        ):
+            await EARLIER["two groups"](clerk, 1)
+        if is_inherited:
+            await clerk.close()
+            ended, clerk = clerk._core, world.clerk(timeout=30)
+            clerk._core.adopt(ended.unresolved_writes())
+            await asyncio.sleep(0.5)
+        assert cancel_clerk_tasks()
+        await asyncio.sleep(0.1)
+        assert len(clerk._core.unresolved_writes()) == 1
+        asyncio.get_running_loop().call_later(2, deliver)
+        await clerk.put(KEY, "new")
+        await asyncio.sleep(10)
+        assert await clerk.get(KEY) == b"new" and not clerk._core.unresolved_writes()
 
     scenario()
 
