@@ -22,7 +22,7 @@ class Salvage(NamedTuple):
     """What is left of a corrupt log."""
 
     log: RecoveredLog  # It continues the state machine.
-    # The log is this many entries shorter than the intact batches, because some of those follow a hole.
+    # It lacks at least this many of the newest entries, because some intact batches follow a hole.
     dropped_entries: int
 
 
@@ -45,7 +45,10 @@ def salvage_log(directory: Directory, applied: SnapshotMeta) -> Salvage:
     terms = [run.hard_state.term for run in runs]
     terms += [position.term for position in (newest.end, extent.required, *extent.held.values())]
     kept.hard_state = HardState(max(terms))
-    return Salvage(kept, max(0, newest.last_index - kept.last_index))
+    if newest is kept:
+        return Salvage(kept, 0)
+    # The newest run may end at a lower index, if it has replaced the entries of an earlier leader.
+    return Salvage(kept, max(newest.last_index - kept.last_index, len(newest.entries)))
 
 
 def _read_runs(directory: Directory) -> list[RecoveredLog]:

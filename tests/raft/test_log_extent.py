@@ -241,6 +241,17 @@ async def test_the_entries_after_a_hole_are_kept_only_if_the_state_covers_it(app
 
 
 @in_virtual_time
+async def test_the_entries_after_a_hole_count_as_dropped_if_they_have_replaced_a_longer_log():
+    disk = await disk_with([1, 2, 3, 4, 5])
+    for indexes in ([2], [3, 4]):
+        wal, _ = await open_wal(disk.open(), Random(disk.generation))
+        await wal.append(HardState(2), [entry(index, term=2) for index in indexes])
+        wal.close()
+    disk.damage(segment_name(2), None)
+    assert salvage_log(disk.open(), NOTHING_APPLIED).dropped_entries == 2
+
+
+@in_virtual_time
 async def test_a_recovery_refuses_a_log_that_the_disk_cannot_read():
     disk = await disk_with([1], [2])
     disk.add_bad_sector(segment_name(2))
