@@ -61,6 +61,8 @@ class TypeSchema:
         """Note which keys of a stored object belong to this record, and what happens to the others."""
         extra = schema.get("extra_behavior") or owner.get("config", {}).get("extra_fields_behavior")
         self.may_drop_fields |= extra in (None, "ignore")
+        # A dataclass reads extra fields, even if it only inherits that setting, but never writes them.
+        self.may_drop_fields |= extra == "allow" and schema["type"] == "dataclass-args"
         self.keeps_extra_fields |= extra == "allow"
         for name, field in _fields(schema).items():
             if "validation_alias" in field:

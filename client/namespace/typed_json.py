@@ -53,6 +53,7 @@ class TypedJson(Generic[V]):
     - Adding a job of the type, in a task or thread that holds such a job and has read its payload.
 
     To keep unknown fields, give the model `extra="allow"`. To discard one, remove it in a `before` validator.
+    A dataclass cannot keep them, not even inside such a model.
 
     A write raises TypeError for a value of another type, and ValueError for one that is invalid or would not
     read back equal in every field, whatever its `==` says. It then sends nothing. These values need a setting

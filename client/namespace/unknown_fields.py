@@ -104,9 +104,7 @@ class PartialReads:
 
     def __init__(self) -> None:
         self._marks: dict[tuple[Hashable, int], Mark] = {}  # Keys may be long, so only their hashes are kept.
-        self._overflow: dict[
-            Hashable, str
-        ] = {}  # An unknown field of each type for which the room has run out.
+        self._overflow: dict[Hashable, str] = {}  # An unknown field of each type that has found no room.
         self._jobs = WeakKeyDictionary[HeldJob, tuple[Hashable, object, str]]()
 
     def __reduce__(self) -> tuple[type[PartialReads], tuple[()]]:

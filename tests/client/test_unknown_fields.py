@@ -70,6 +70,10 @@ class Open(BaseModel, extra="allow"):
     account: Account
 
 
+class OpenWithPlain(BaseModel, extra="allow"):
+    part: Plain  # It inherits the setting, but pydantic does not write a dataclass's extra fields.
+
+
 class WithInit(BaseModel):
     logins: int = Field(validation_alias=AliasChoices("logins", "visits"))
 
@@ -132,6 +136,7 @@ def read_and_write_back(codec, stored):
         (list[Other | Account], '[{"name":"a","credit":1},%s]'),
         (list[Other | Account], '[{"name":"a"},%s]'),
         (Open, '{"kept":1,"account":%s}'),
+        (OpenWithPlain, '{"kept":1,"part":%s}'),
         (holder_of(Account, validation_alias="former"), '{"former":%s}'),
         (Annotated[holder_of(Account), BeforeValidator(rename)], '{"former":%s}'),
         (Annotated[Account, WrapValidator(lambda data, handler: handler(data))], "%s"),
@@ -163,6 +168,7 @@ def test_an_unknown_field_is_found_in_a_string_of_json():
     [
         (Other, '{"name": "lacks a field"}'),
         (Open, '{"credit":1, "account":{"logins":1}}'),
+        (OpenWithPlain, '{"credit":1, "part":{"logins":1}}'),
         (holder_of(Open, validation_alias="former"), '{"former":{"credit":1,"account":{"logins":1}}}'),
         (holder_of(int, validation_alias=AliasPath("a", "b")), '{"a":{"b":1}}'),
         (WithInit, '{"visits":1}'),
