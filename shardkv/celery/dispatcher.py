@@ -200,9 +200,8 @@ class Dispatcher:
     def _prepare(self, request: Request) -> None:
         tasks = self._tasks
         held = tasks.held(request.message.delivery_tag)
-        if (
-            held is None or held.is_finished
-        ):  # A broadcast has no job, and a strategy's task may have its record.
+        # A broadcast has no job, and a strategy's task may have its record.
+        if held is None or held.is_finished:
             self._run(request)
             return
         if not held.job.held:

@@ -71,6 +71,8 @@ class Tuning:
     max_start_batch: int = 32
     # Nor does one with up to 1 MiB. Only a single payload may exceed this size.
     max_start_bytes: int = 512 << 10
+    # A worker that keeps starting tasks deletes the ended records of its other queues this often.
+    sweep_seconds: float = 0.5
     # A worker's running tasks are buried once its heartbeat has been missing for this long. When a partition
     # heals, the workers thus have time to reconnect before the first of them takes the others for dead.
     reconnect_seconds: float = 10.0

@@ -74,6 +74,7 @@ class TaskQueues:
         self._counts_starts = False
         self._is_closed = False
         self._have_ends_waited = False  # Whether the previous batch has left ended records for this one.
+        self._next_sweep = 0.0  # When a batch with starts deletes the ended records of the other queues too.
         # This hook sees each delivery, and may put it off until its start is committed (`strategies.py`).
         self.defer: Callable[[Envelope, HeldJob, Callable[[], None]], bool] = lambda *_: False
         self.records = StartRecords(store)  # A worker's step replaces them with its own.
@@ -373,7 +374,12 @@ class TaskQueues:
         for settlement in settlements:
             if settlement.held.record is not None and settlement not in unsent:
                 self._settle_record(settlement.held, settlement.held.record, settlement.outcome)
-        self._send_ends(has_start=any(not start.acks_late for start in starts))
+        starting = {start.held.queue_name for start in starts if not start.acks_late}
+        self._send_ends(has_start=bool(starting))
+        # A start deletes only the records of its own queue, and a busy worker has a start in every batch.
+        if starting and time.monotonic() >= self._next_sweep:
+            self._next_sweep = time.monotonic() + TUNING.sweep_seconds
+            self.records.delete_ended(except_in=starting)
         return [*unsent, *send_starts(self._store, self.records, starts)]
 
     def _send_ends(self, has_start: bool) -> None:

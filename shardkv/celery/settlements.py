@@ -32,9 +32,7 @@ class HeldJob:
     attempts: Attempts | None = None  # It is None if only the queue counts this delivery.
     record: StartRecord | None = None  # A task without `acks_late` gets it before the commit of its start.
     is_finished: bool = False  # Whether that record is known to have replaced the job (`starts.py`).
-    is_in_pool: bool = (
-        False  # Whether the dispatcher has passed the task to the pool, so that it may have started.
-    )
+    is_in_pool: bool = False  # Whether the pool has got the task, so that it may have started.
     ends_with_ack: bool = False  # Whether a task's own `Strategy` has it, so that only its settlement is seen.
 
 

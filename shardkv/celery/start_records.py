@@ -19,7 +19,7 @@ import secrets
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -91,9 +91,11 @@ class StartRecords:
             ended.extend(taken)
             raise
 
-    def delete_ended(self) -> None:
-        """Delete the ended records now. After an error, they wait for the next call or start."""
+    def delete_ended(self, except_in: Container[str] = ()) -> None:
+        """Delete the ended records, apart from those of some queues. After an error, they stay for later."""
         for queue_name, ended in self._ended.copy().items():
+            if queue_name in except_in:
+                continue
             try:
                 while ended:
                     with self.deleting_ended(queue_name) as atomic:

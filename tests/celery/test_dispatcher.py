@@ -18,6 +18,7 @@ from shardkv.celery import internals, queues
 from shardkv.celery.attempts import Attempts
 from shardkv.celery.dispatcher import Dispatcher
 from shardkv.celery.options import TUNING
+from shardkv.celery.starts import Start
 from tests.celery.helpers import keys, records, stats
 from tests.celery.site import WAIT
 from tests.helpers.waiting import until
@@ -276,6 +277,23 @@ def test_a_task_has_a_record_from_its_start_to_its_end(app, new_worker, clerk):
     assert first != second
     worker.end("b")
     worker.run_until(lambda: not keys(clerk, "queues/"))
+
+
+def test_the_starts_of_a_busy_queue_do_not_keep_the_ended_records_of_another(app, connection, clerk):
+    """A crash would otherwise bury a task that has ended long ago."""
+    send(app, EARLY, "ab")
+    tasks = connection.default_channel.task_queues
+    record = tasks.records.new_record("quiet", "0" * 20)
+    key = record.key(connection.transport.store)
+    clerk.put(key, b"payload")
+    envelopes = [tasks.get("celery") for _ in "ab"]
+    tasks.records.end(record)
+    tasks._outbox.close()  # The test sends the batches itself, so that each has a start.
+    for envelope in envelopes:
+        held = tasks.held(envelope["properties"]["delivery_tag"])
+        held.record = tasks.records.new_record("celery", held.job.id)
+        assert not tasks._send([Start(held, acks_late=False, is_alone=False, on_done=lambda: None)])
+    assert len(records(clerk)) == 2 and not clerk.exists(key)
 
 
 def test_the_record_of_an_ended_task_is_deleted_after_an_outage(app, new_worker, clerk, fail):
