@@ -48,6 +48,11 @@ class Header:
         return 1 + max(at for at, name in enumerate(self.names) if name)
 
     @property
+    def is_dump(self) -> bool:
+        """Whether `dump` has written these names."""
+        return self.names[: self.width] == DUMP_NAMES
+
+    @property
     def is_padded(self) -> bool:
         """Whether spaces follow each separator, and belong to no cell."""
         unpadded = next(csv.reader([self.text], delimiter=self.separator), [])
@@ -199,7 +204,7 @@ def _check_row_above(head: _Head, header: Header, columns: Columns) -> None:
 
 def _check_rows_before_data(head: _Head, header: Header, columns: Columns) -> None:
     """Raise BadRecord if a different header follows before the first row of data."""
-    if header.names == DUMP_NAMES:  # A dump may begin with the key "key" and the value "value".
+    if header.is_dump:  # A dump may begin with the key "key" and the value "value".
         return
     key = header.position_of(columns.key)
     at = head.position(header.last_line) + 1

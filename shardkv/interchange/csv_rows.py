@@ -46,7 +46,6 @@ class RowTable(Table):
         self._members = [(at, f"{quote(name)}:") for name, at in by_name]  # Each has the text before its value.
         self._short_rows = Occurrences()
         self._comments = Occurrences()
-        self._rows_like_comments = Occurrences()
         self._first_positional_name = ""
 
     def add_warnings(self, report: Report) -> None:
@@ -54,7 +53,6 @@ class RowTable(Table):
         report.note_stored_ttl(self._names)
         self._short_rows.warn(report, "the row has too few cells, so its last columns were left empty")
         self._comments.warn(report, "the line was skipped as a comment")
-        self._rows_like_comments.warn(report, "the line looks like a comment, but was loaded as a row")
         if name := self._first_positional_name:
             report.note(f"cells in a column without a name were stored under its position, as in {name!r}")
 
@@ -72,8 +70,6 @@ class RowTable(Table):
             self._check_short_row(cells)
             self._short_rows.add(number)
             cells = cells + [""] * (self._width - len(cells))
-        if cells[0].startswith("# "):
-            self._rows_like_comments.add(number)
         return Record(number, cells[self._key].encode(), self._as_json(cells).encode(), None)
 
     def _as_json(self, cells: list[str]) -> str:

@@ -56,7 +56,7 @@ class Table(ABC):
         self.line = header.last_line
         self.separator = header.separator
         self.is_padded = header.is_padded
-        self.is_dump = header.names == DUMP_NAMES and not columns.is_whole_row
+        self.is_dump = header.is_dump and not columns.is_whole_row
         # A quoted header shows the dialect, and so does the header of our own dumps.
         self.may_be_unquoted = (
             self.separator in UNQUOTED_SEPARATORS and '"' not in header.text and not self.is_dump
@@ -71,6 +71,7 @@ class Table(ABC):
         # Up to this line, a row that names the wanted columns is remarked on.
         self._last_doubtful_line = 0 if is_header_certain or self.is_dump else self.line + MAX_TITLE_LINES
         self._rows_like_headers = Occurrences()
+        self._rows_like_comments = Occurrences()
 
     @abstractmethod
     def unescaped(self, cells: list[str]) -> list[str]:
@@ -100,12 +101,15 @@ class Table(ABC):
         record = self._record(number, cells)
         if is_like_header and record is not None:
             self._rows_like_headers.add(number)
+        if cells[0].startswith("# ") and record is not None and not self.is_dump:
+            self._rows_like_comments.add(number)
         return record
 
     def add_warnings(self, report: Report) -> None:
         """Report what was assumed about the rows, once all of them are read."""
         advice = f"If line {self._header.first_line} is not the header, give --header-line"
         self._rows_like_headers.warn(report, f"the row names a column, but was loaded as data. {advice}")
+        self._rows_like_comments.warn(report, "the line looks like a comment, but was loaded as a row")
 
     def _is_repeated_header(self, cells: list[str]) -> bool:
         """Whether the row repeats the header, as in concatenated files.

@@ -304,6 +304,20 @@ def test_a_dump_keeps_its_ttls_even_if_its_columns_are_chosen(text, columns):
     assert read(text.encode(), columns=columns) == [(b"a", b"1", 9)]
 
 
+def test_a_dump_keeps_its_ttls_after_a_spreadsheet_has_added_empty_columns():
+    text = b"\xef\xbb\xbfkey;value;ttl;encoding;;\r\na;1;9;;;\r\n"
+    assert read(text, columns=Columns.chosen("key", "value")) == [(b"a", b"1", 9)]
+
+
+@pytest.mark.parametrize(("header", "is_reported"), [("key,value\n", True), (csv_header(), False)])
+def test_a_row_like_a_comment_is_reported_unless_the_file_is_a_dump(header, is_reported):
+    report = Report()
+    text = f"{header}#fff,white\n# old, unused\n"
+    assert len(read(text.encode(), report=report)) == 2
+    warning = "warning: line 3: the line looks like a comment, but was loaded as a row"
+    assert report.notes == [warning] * is_reported
+
+
 def test_chosen_columns_do_not_hide_an_unquoted_separator() -> None:
     with pytest.raises(BadRecord, match="line 2: cell 3 is under a column without a name"):
         read(b"id,price,\n7,1,50\n", columns=Columns.chosen("id", "price"))
