@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
+from functools import partialmethod
 from unittest import mock
 
 import pytest
@@ -13,6 +14,7 @@ from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring import _layout, cluster_writer
 from shardkv.backup.restoring.cluster_writer import HAS_DATA, abort, list_all_locks
+from shardkv.backup.restoring.restore import Restore
 from shardkv.cli.backup_options import open_given_store
 from shardkv.client import BeingRestored
 from shardkv.raft.protocol.space import Space
@@ -94,6 +96,23 @@ def test_keys_with_one_prefix_are_spread_by_the_space_of_the_disks(cluster, expe
         assert not manual_marks(world), "the balancer may change the layout later"
 
     run_in(cluster, scenario, auto="on")
+
+
+@pytest.mark.parametrize("disk_bytes", [250_000, 900_000], ids=["new map", "same map"])
+def test_access_control_precedes_the_boundaries_which_reveal_keys(disk_bytes):
+    async def scenario(world):
+        before, seen = await world.config(), []
+
+        async def prepare():
+            assert await locks(world)
+            seen.append(await world.config())
+
+        with mock.patch.object(Restore, "write", partialmethod(Restore.write, prepare=prepare)):
+            await restore_all(world)
+        assert seen == [before]
+        assert (await world.config() != before) == (disk_bytes < 400_000)
+
+    run_in(separate_disks(2, disk_bytes), scenario)
 
 
 def test_data_is_spread_although_it_would_fit_into_one_group(monkeypatch):

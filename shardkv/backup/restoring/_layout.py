@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import groupby
 from math import inf
@@ -51,10 +51,12 @@ async def lay_out(
     ttls_in: PairsIn,
     needs_versions: bool,
     warn: Callable[[str], None],
+    before_changes: Callable[[], Awaitable[None]],
 ) -> None:
     """Give the cluster a map that the data fits, and call `warn` first if the space is tight.
 
-    The other arguments are those of `Installer` and `locked_cluster`.
+    `before_changes` runs once the cluster is locked and known to be empty, if the map must change. The other
+    arguments are those of `Installer` and `locked_cluster`.
 
     Raises BackupError, before it changes anything if the data cannot fit. Also raises AccessDenied,
     AdminRefused and ControllerUnavailable.
@@ -99,6 +101,7 @@ async def lay_out(
     if needs_changes or chosen != actual:
         async with locked_cluster(controller, dialer, LAYOUT_RUN_NAME, needs_versions):
             if needs_changes:
+                await before_changes()
                 await _change_map(controller, slices, chosen)
             await _wait_for_groups(controller, dialer)
 

@@ -453,15 +453,21 @@ class Restore:
         """Write everything to an empty cluster, or to one with an interrupted restore.
 
         Returns the numbers of keys and bytes. `prepare` runs once the cluster is locked and known to be empty,
-        before any key is written. `finish` restores whatever else must exist before clients are admitted. A
-        restore that is interrupted until then can be repeated; afterwards it cannot. Raises BackupError,
-        AccessDenied, AdminRefused, ControllerUnavailable.
+        before any key is written or becomes a boundary in the shard map. `finish` restores whatever else must
+        exist before clients are admitted. A restore that is interrupted until then can be repeated; afterwards
+        it cannot. Raises BackupError, AccessDenied, AdminRefused, ControllerUnavailable.
         """
-        data_in, ttls_in = partial(self._pairs, ranges), partial(self._ttl_records, ranges)
-        await lay_out(controller, dialer, data_in, ttls_in, self._has_versions, warn)
-        async with locked_cluster(controller, dialer, name, needs_versions=self._has_versions) as run:
+
+        async def prepare_once() -> None:
+            nonlocal prepare
             if prepare is not None:
                 await prepare()
+                prepare = None
+
+        data_in, ttls_in = partial(self._pairs, ranges), partial(self._ttl_records, ranges)
+        await lay_out(controller, dialer, data_in, ttls_in, self._has_versions, warn, prepare_once)
+        async with locked_cluster(controller, dialer, name, needs_versions=self._has_versions) as run:
+            await prepare_once()
             await wait_for_freed_space(controller, dialer)
             run.max_fencing_token = self._max_fencing_token(await read_cluster_time(controller, dialer))
             installer = Installer(run, self._throttle, self._on_written)
