@@ -105,26 +105,24 @@ class HistoryPlanner:
         try:
             ends = await self._snapshot_indexes()
         except ShardKVError as error:
-            return await self._wait_for_quiet(error), {}
+            return await self._wait_for_quiet(first, error), {}
         last = await self._follow_trail()
         if _migrations(last) - _migrations(first):  # The cut may lack a group, or a key's last changes there.
             raise Retriable(MIGRATING)
         return last, ends
 
-    async def _wait_for_quiet(self, snapshot_error: ShardKVError) -> Trail:
+    async def _wait_for_quiet(self, last: Trail, snapshot_error: ShardKVError) -> Trail:
         """Repeat the double collect until a snapshot is worth another try. Raises Retriable then."""
         retries = self._calls.retries(min(self._deadline, self._calls.now() + SNAPSHOT_SECONDS))
-        last: Trail | None = None
-        with suppress(DeadlineExceeded):  # The snapshot's error says more about the cause.
-            while last is None or await retries.pause():
+        with suppress(DeadlineExceeded):  # The last trail or the snapshot's error says more about the cause.
+            while True:
                 last = await self._follow_trail()
                 if (stable := await self._double_collect(last)) is not None:
                     return stable
-        if (
-            last is not None
-            and (preparing := _preparing(last))
-            and isinstance(snapshot_error, DeadlineExceeded)
-        ):
+                if not await retries.pause():
+                    break
+        preparing = _preparing(last)
+        if preparing and isinstance(snapshot_error, DeadlineExceeded):
             raise Retriable(
                 f"group {preparing[0]} has an unresolved transaction on these keys, which may be "
                 "committed (`shardkv status` shows what it waits for)"

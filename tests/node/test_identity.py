@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import AsyncShardClerk, Operator, ShardClerk, ShardKVError, Tls
+from shardkv import AsyncShardClerk, ClusterReplaced, Operator, ShardClerk, ShardKVError, Tls
 from shardkv.process.secret_file import fresh_secret
 from tests.compat.releases import code_of, run_with
 from tests.helpers.waiting import until
@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback"),
 ]
 
-OTHER_CLUSTER = "this server belongs to cluster 'shardkv' with the founding id"
+OTHER_CLUSTER = "now belong to another cluster"
 # The parent uses its clerk, waits for a line, and then forks.
 FORKING = """
 import os, sys
@@ -33,7 +33,7 @@ print(clerk.get("k") is not None, flush=True)
 sys.stdin.readline()
 if not os.fork():
     try:
-        clerk.put("forked", "x", timeout=1)
+        clerk.put("forked", "x")
     except ShardKVError as error:
         print(error, flush=True)
     os._exit(0)
@@ -83,11 +83,12 @@ def test_a_cluster_that_is_founded_anew_rejects_the_running_clients(tmp_path_fac
         pending = nodes.enter_context(ThreadPoolExecutor(1)).submit(clerk.put, "pending", "x", timeout=240)
         nodes.callback(clerk.close)
         found("new")
-        calls = [lambda: clerk.get("k", timeout=1), lambda: asyncio.run(looping.put("k", "x", timeout=1))]
-        for call in calls:
-            with pytest.raises(ShardKVError, match=OTHER_CLUSTER):
+        for call in (lambda: clerk.get("k"), lambda: asyncio.run(looping.put("k", "x"))):
+            with pytest.raises(ClusterReplaced, match=OTHER_CLUSTER):
                 call()
-        assert OTHER_CLUSTER in forking.communicate("\n")[0] and not pending.done()
+        assert OTHER_CLUSTER in forking.communicate("\n")[0]
+        with pytest.raises(ShardKVError, match=OTHER_CLUSTER):  # Its write may have reached the old cluster.
+            pending.result()
 
         for name, value in own.items():
             monkeypatch.setenv(name, value)

@@ -41,8 +41,14 @@ async def listed(clerk, prefix, since=0, **options):
 
 async def passed_time(world):
     """A wall time that is after all earlier changes and before all later ones, although the clocks differ."""
-    clocks = [p.group.cluster_time.now_ms() for gid in (await world.config()).groups for p in world.of(gid)]
+    processes = [process for gid in (await world.config()).groups for process in world.of(gid)]
+
+    def clocks():
+        return [process.group.cluster_time.now_ms() for process in processes]
+
     # A shard may arrive at the latest clock's time, and a listing adds the lead of its source's clock to that.
-    spread_ms = max(clocks) - min(clocks)
-    await asyncio.sleep(2 * spread_ms / 1000 + 1)
-    return (max(clocks) + spread_ms + 500) / 1000
+    spread_ms = max(clocks()) - min(clocks())
+    time_ms = max(clocks()) + spread_ms + 500
+    while min(clocks()) < time_ms + 500:  # A clock that a shard has pushed ahead stands still for a while.
+        await asyncio.sleep((time_ms + 501 - min(clocks())) / 1000)
+    return time_ms / 1000

@@ -25,6 +25,7 @@ from shardkv.wire.kv.features import (
     new_incarnation,
 )
 from shardkv.wire.kv.history import HistoryRequest
+from tests.helpers.waiting import eventually
 from tests.server.feature_levels import SILENT, report_level, request_level
 from tests.server.retained_changes import retain
 from tests.sim import loop
@@ -87,7 +88,10 @@ def test_a_new_group_gets_its_shard_and_its_history_with_a_replica_down(is_froze
         await world.join(2)
         assert await history(world) == [b"before"], "the call waits for the new group's level"
         await world.move((await world.config()).lookup(b"a/").id, 2)
-        await asyncio.sleep(3)
+        owners = [process.group.machine.ownership for process in world.of(2)[:-1]]
+        await eventually(
+            lambda: all(any(each.serves for each in owner.descriptors.values()) for owner in owners)
+        )
         await world.clerk().put("a/1", "after")
         for process in world.of(2)[:-1]:
             assert process.group.machine.level == LEVEL

@@ -44,7 +44,7 @@ async def keep_writing(clerk: AsyncShardClerk, waits: list[float]) -> None:
 def test_a_copy_does_not_wait_for_each_chunk(is_busy: bool, max_seconds: float) -> None:
     """Chunks are pipelined. If each waited for the log, the copy would slow down as the groups get busier."""
 
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2, seed=1)
     async def scenario(world: World) -> None:
         clerk, shard = world.clerk(), (await world.config()).lookup(b"!")
         for start in range(0, KEYS, 5000):

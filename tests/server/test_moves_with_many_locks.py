@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from tests.helpers.waiting import eventually
 from tests.sim.scenarios.outrunning import SCALED, Move
 from tests.sim.world import World, in_world
 
@@ -29,7 +30,9 @@ def test_renewals_that_outrun_a_copy_delay_its_end_but_lose_no_lock(link_bytes_p
         await move.begin()
         await asyncio.sleep(OBSERVED_SECONDS)
         assert move.has_ended() != is_outrun
-        assert move.is_slowing() == is_outrun
+        if is_outrun:
+            await eventually(move.is_slowing, OBSERVED_SECONDS)  # It pauses whenever the copy gains a little.
+        assert (move.is_slowing(), move.has_ended()) == (is_outrun, not is_outrun)
         assert all(lock.held for lock in locks)
         await asyncio.gather(*(lock.release() for lock in locks))
         await move.end(timeout=60)
