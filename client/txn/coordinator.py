@@ -339,7 +339,8 @@ class Coordinator:
         clocks = self._owner.clocks
         if clocks.unreachable or clocks.lags() or self._loop.time() >= state.deadline:
             return False
-        if self._must_queue(transaction.body):
+        # A signal may have ended a blocking call before its transaction has reached the core.
+        if state.is_notified() or self._must_queue(transaction.body):
             return False
         try:
             parts = self._split(transaction.body, transaction.max_bytes, transaction.is_small, {})

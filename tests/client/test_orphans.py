@@ -11,6 +11,7 @@ import pytest
 from shardkv import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, PermissionDenied, ShardClerk
 from shardkv.client._async import driver as async_driver
 from shardkv.client._sync import driver
+from shardkv.client.operations import WRITE_TRAFFIC, TransactionOperation
 from shardkv.client.orphans import Orphans
 from shardkv.client.runtime.waiting import Wakeup
 from shardkv.client.span_index import SpanIndex
@@ -160,6 +161,20 @@ def test_a_transaction_is_still_followed_after_the_program_has_cancelled_all_tas
         assert await clerk.get(KEY) == b"new" and not clerk._core.unresolved_writes()
 
     scenario()
+
+
+@in_world(**TWO_GROUPS)
+async def test_a_commit_is_not_sent_if_its_call_has_ended_before_the_core_gets_it(world):
+    """A thread's next transaction sees no orphan while that commit is still on its way to the core."""
+    await world.wait_for_levels()
+    clerk, loop = world.clerk(), asyncio.get_running_loop()
+    await clerk.atomic().put(KEY, "first").put(FAR_KEY, "").commit()
+    await asyncio.sleep(0.1)
+    body, waiter = clerk.atomic().put(KEY, "old").put(FAR_KEY, "old")._finish(), loop.create_future()
+    waiter.cancel()
+    clerk._core.submit(TransactionOperation(body, loop.time() + 10, waiter), WRITE_TRAFFIC)
+    await asyncio.sleep(5)
+    assert await clerk.get(KEY) == b"first" and not clerk._core.operations.outstanding
 
 
 @in_world(**TWO_GROUPS)
