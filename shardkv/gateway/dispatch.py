@@ -473,7 +473,8 @@ class _Execution:
             if self._tag:
                 kinds += bytes([frames.ABANDON])
                 seqs.append(frames.TAG_SEQ)
-                keys.append(keys[-1])
+                # A group rejects a tag with an invalid key. This key is valid if any of them is.
+                keys.append(min(filter(None, keys), key=len, default=b""))
                 values.append(self._tag)
             acked_below = self._identity.acked_below
             sections.append(frames.pack_section(shard, session, acked_below, kinds, seqs, keys, values))

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.server.writes.admission import Admission
 from shardkv.state import commands, layout
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import ABANDON, PUT, RENEW, TAG_SEQ
+from shardkv.wire.kv.frames import ABANDON, DELETE, PUT, RENEW, TAG_SEQ
 from shardkv.wire.kv.request_tags import RequestTag
 from tests.cluster.grpc_world import (
     HERE,
@@ -70,6 +71,22 @@ async def test_a_batch_is_compared_as_a_whole_and_another_shard_applies_its_writ
     reply = await front_end.call("Batch", pb.BatchRequest(operations=increments, identity=identity(1)))
     assert [result.error.reason for result in reply.results] == ["refused", "refused", ""]
     assert await clerk.multi_get([HERE, HERE + b"2", THERE]) == {HERE: b"1", HERE + b"2": None, THERE: b"1"}
+
+
+@pytest.mark.parametrize("is_in_first", [True, False], ids=["first", "second"])
+@pytest.mark.parametrize("invalid_key", [HERE * 5000, b""], ids=["long", "empty"])
+def test_an_invalid_key_does_not_hide_the_reuse_of_an_identity(invalid_key: bytes, is_in_first: bool) -> None:
+    @small_world
+    async def scenario(world: World) -> None:
+        front_end = await front_end_of(world)
+        first, second = ([{"put": {"key": HERE, "value": value}}] for value in (b"1", b"2"))
+        (first if is_in_first else second).append({"put": {"key": invalid_key}})
+        await front_end.call("Batch", pb.BatchRequest(operations=first, identity=identity(1)))
+        reply = await front_end.call("Batch", pb.BatchRequest(operations=second, identity=identity(1)))
+        assert reply.results[0].error.reason == "refused"
+        assert await world.clerk().get(HERE) == b"1"
+
+    scenario()
 
 
 @small_world
@@ -145,6 +162,15 @@ def put_tagged(groups: Groups, value: bytes) -> int:
 def test_a_tag_costs_no_quota_and_does_not_delay_a_renewal() -> None:
     assert frames.count_operations(tagged(PUT, b"")) == 1
     assert frames.only_renews(tagged(RENEW, b"")) and not frames.only_renews(tagged(PUT, b""))
+
+
+@pytest.mark.parametrize(("first_kind", "accepted"), [(DELETE, [bytes([DELETE, ABANDON])]), (PUT, [])])
+def test_a_tag_enters_the_log_if_any_write_of_its_section_does(first_kind: int, accepted: list[bytes]) -> None:
+    kinds, values = bytes([first_kind, PUT, ABANDON]), [b"", b"", RequestTag.of(b"", 1, 0, b"").pack()]
+    section = frames.pack_section(0, frames.NO_SESSION, 0, kinds, [1, 2, TAG_SEQ], [b"aa", b"b", b"b"], values)
+    frame, limits = frames.pack_frame(frames.WRITE, 0, 0, [section]), frames.Limits()
+    admitted = Admission(frame, frames.check_frame(frame, frames.WRITE, limits), limits, has_space=False).frame
+    assert [each.kinds for each in (frames.unpack_sections(admitted) if admitted else ())] == accepted
 
 
 def test_a_group_of_level_13_stores_nothing_for_a_tag() -> None:

@@ -36,6 +36,7 @@ from shardkv.wire.kv.frames import (
     Status,
     unpack_fields,
 )
+from shardkv.wire.kv.request_tags import is_tag
 from shardkv.wire.kv.transactions import (
     KINDS_WITH_BODY,
     PREPARES,
@@ -138,7 +139,9 @@ def _admission_statuses(
     statuses = bytearray()
     rejected_keys: set[bytes] = set()  # The keys that have a rejected write.
     for kind, key, value in zip(section.kinds, section.keys, section.values, strict=True):
-        if rejected_keys and not rejected_keys.isdisjoint(_keys(kind, key, value)):
+        # A tag belongs to all writes of its section, so it stays as long as one of them is accepted.
+        is_behind_rejection = rejected_keys and not rejected_keys.isdisjoint(_keys(kind, key, value))
+        if is_behind_rejection and not (is_tag(kind, value) and ACCEPTED in statuses):
             statuses.append(Status.NOT_ANSWERED)
             rejected_keys.update(_keys(kind, key, value))
             continue
