@@ -61,6 +61,7 @@ ABORTING_WITH_TOUCHES = [
 COMMITTING = [
     "SET b 1; WATCH a; other DEL b; other SET b 1 EX 100; other EXPIRE b 200; other PERSIST b",
     "SET a 5; WATCH a; other PERSIST a",
+    "SET a 5; WATCH a; other GETEX a PERSIST",
     f"WATCH a; {WITHOUT_EFFECT}",
     f"SET a text; WATCH a; {WITHOUT_EFFECT_IF_PRESENT}",
     f"SET a text EX 1000; WATCH a; {WITHOUT_EFFECT_IF_PRESENT}",

@@ -11,6 +11,7 @@ from shardkv.resp.commands.numbers import parse_integer, supported_ttl
 from shardkv.resp.commands.unsupported import wrong_argument_count
 from shardkv.resp.replies import OK, SYNTAX_ERROR, CommandError, Reply
 from shardkv.resp.work import (
+    NO_TTL,
     AtomicWork,
     MultiKeyWork,
     ReadModifyWrite,
@@ -139,12 +140,15 @@ def getex(arguments: list[bytes], prefix: bytes) -> TransactionalWork:
 
     async def run(tx: TransactionContext) -> Reply:
         value = await tx.get(key)
-        if value is not None:  # Redis checks the time only if the key exists.
-            left_ms = options.left_ms("getex")
-            await tx.do(expire(key, NO_EXPIRY) if left_ms is None else expire_or_delete(key, left_ms))
+        if value is None:  # Redis checks the time only if the key exists.
+            return None
+        if (left_ms := options.left_ms("getex")) is not None:
+            await tx.do(expire_or_delete(key, left_ms))
+        elif await tx.left_ms(key) != NO_TTL:  # This is a write, which WATCH would notice.
+            await tx.do(expire(key, NO_EXPIRY))
         return value
 
-    return ReadModifyWrite([key], run)
+    return ReadModifyWrite([key], run, reads_ttls=b"PERSIST" in options.flags)
 
 
 def append_command(arguments: list[bytes], prefix: bytes) -> AtomicWork:
