@@ -84,6 +84,8 @@ class MixedBatches:
             if type(unit.work) is tuple and not unit.footprint.reads:
                 overwritten |= unit.footprint.keys
             units.append(unit)
+        if len(units) < MIN_UNITS:  # Otherwise each of these commands would plan the others again.
+            self.paused_commands = sum(unit.command_count for unit in units)
         return units if len(units) >= min_units else []
 
     def _unit_of(self, span: list[Command]) -> Unit | None:  # Hot path: runs per command.

@@ -2,6 +2,7 @@
 
 import asyncio
 from itertools import count
+from unittest import mock
 
 import pytest
 
@@ -187,3 +188,13 @@ async def test_a_pipeline_reads_few_of_the_large_values_that_plain_commands_woul
     sizes = count_bytes_read(proxy)
     replies = await client.pipeline([each for key in keys for each in (["EXISTS", key], ["DEL", key])])
     assert replies == [1] * 120 and sum(sizes) < 30 * 200_000
+
+
+@in_world(groups=[1], shards=1, controllers=1, replicas=1)
+async def test_commands_that_are_too_wide_for_a_batch_are_not_planned_again_and_again(world):
+    client = (await start_proxy(world)).connect()
+    keys = mixed_batch.MAX_KEYS // (mixed_batch.MIN_UNITS - 1)
+    commands = [["MGET", *(f"b{number}/{at}" for at in range(keys))] for number in range(30)]
+    with mock.patch.object(mixed_batch, "work_of", wraps=mixed_batch.work_of) as work_of:
+        assert await client.pipeline(commands) == [[None] * keys] * len(commands)
+    assert work_of.call_count < 1.5 * len(commands)
