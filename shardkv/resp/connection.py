@@ -50,6 +50,7 @@ from shardkv.wire.util.text import format_mib
 READ_AHEAD_BYTES = 1 << 20
 # It reads further only while this much of the proxy's limit for all buffers is free, which is left for replies.
 SPARE_BYTES = 128 << 20
+PACKET_OVERHEAD_BYTES = 128  # The approximate memory that a waiting packet takes beside its content.
 WRITE_AHEAD_BYTES = 4 << 20  # It stops running commands when so many bytes of replies wait for the client.
 # The limit of unsent replies. While replies wait for the client, it may always send as many bytes of commands.
 MAX_BUFFER_BYTES = 64 << 20
@@ -343,7 +344,8 @@ class Connection(asyncio.Protocol):
             self._received_at = self._loop.time()  # A pause delays the EOF, which must not look like giving up.
             self._transport.resume_reading() if has_room else self._transport.pause_reading()
         self._update_sizes()
-        commands = self._input_bytes + self._parsed_bytes + self._running_bytes
+        packets = self._input_bytes + PACKET_OVERHEAD_BYTES * len(self._input)
+        commands = packets + self._parsed_bytes + self._running_bytes
         self._inbound.set_buffered_bytes(
             commands + session.held_bytes + self._reserved_bytes + self._unsent_bytes()
         )

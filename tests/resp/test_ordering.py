@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import sys
 from functools import partial
 from types import SimpleNamespace
 
@@ -257,6 +258,23 @@ async def test_a_long_pipeline_is_read_while_the_proxy_has_memory_to_spare_and_i
     assert await client.read(200 * chunks) == list(range(1, 200 * chunks + 1))
     assert client.is_reading
     assert sum(proxy.clerk.answered_by_group().values()) < 2 * chunks
+
+
+def test_tiny_packets_count_with_the_memory_of_their_objects(monkeypatch):
+    monkeypatch.setattr(connection, "READ_AHEAD_BYTES", 1000)
+
+    @in_world(groups=[1], shards=1)
+    async def scenario(world):
+        client, packets, spare_bytes = SimulatedProxy(world).connect(), 0, 200_000
+        await client("GET", "a")
+        client.limit_memory(connection.SPARE_BYTES + spare_bytes)
+        while client.is_reading:
+            client.connection.data_received(encode_commands([["INCR", "a"]]))
+            packets += 1
+        assert packets * sum(map(sys.getsizeof, [b"", 0.0, (b"", 0.0)])) < spare_bytes
+        assert await client.read(packets) == list(range(1, packets + 1))
+
+    scenario()
 
 
 @in_world(groups=[1], shards=1)
