@@ -9,6 +9,7 @@ from random import Random
 
 from shardkv.client.errors import (
     Busy,
+    ClusterReplaced,
     DeadlineExceeded,
     OutcomeUnknown,
     ShardKVError,
@@ -179,7 +180,8 @@ class DeadlineSweeper:
                 reason = f"{no_result_text(error.has_replied)} ({error.tried})"
             if isinstance(error, ControllerUnavailable) and error.retry_after:
                 return Busy(f"the controllers are busy: {reason}", error.retry_after)
-            not_sent = Unavailable(f"{_describe(operation)}: not sent: {reason}")
+            kind = ClusterReplaced if self._controller.is_replaced else Unavailable
+            not_sent = kind(f"{_describe(operation)}: not sent: {reason}")
             return with_certificate_reason(not_sent, error)
         if isinstance(reason, Rejection) and reason.retry_after:
             return busy_error(f"{_describe(operation)}: {reason}", reason)

@@ -80,7 +80,10 @@ class OlderCopyDetector:
     def on_tick(self, now: float) -> None:
         """As the leader, send the positions to each follower that lacks some of them. Raises OSError."""
         core = self._core
-        if not isinstance(core.role, Leader) or now < self._next_report_at:
+        if not isinstance(core.role, Leader):
+            self._reported.clear()
+            return
+        if now < self._next_report_at:
             return
         self._next_report_at = now + REPORT_SECONDS
         disks = core.membership.incarnations

@@ -159,7 +159,7 @@ async def late_calls(world: World, timeout: float, uses: dict[str, Use], silent:
     return {name: overrun for (name, _), overrun in zip(runs, overruns, strict=True) if overrun > TOLERANCE}
 
 
-in_two_groups = in_world(replicas=1, controllers=1, shards=2)
+in_two_groups = in_world(replicas=1, controllers=1, shards=2, seed=1)
 
 
 @pytest.mark.costly

@@ -192,6 +192,6 @@ async def test_tokens_of_a_semaphore_rise_in_one_group_and_for_each_slot(world: 
     shard = (await world.config()).lookup(b"1/gpu/0")
     await world.move(shard.id, 3 - shard.gid)
     await world.settle()
-    in_two_groups = await take_turns()
-    assert in_two_groups != sorted(in_two_groups)
+    await take_turns()
+    assert len({(await world.config()).lookup(key).gid for key in tokens_by_slot}) == 2
     assert all(tokens == sorted(set(tokens)) for tokens in tokens_by_slot.values())

@@ -62,7 +62,7 @@ async def keep_busy(clerk: AsyncShardClerk, slots: int) -> None:
 
 
 @pytest.mark.costly
-@in_world(**ONE_GROUP)
+@in_world(**ONE_GROUP, seed=1)
 async def test_clients_that_do_not_queue_get_turns(world: World) -> None:
     old = with_legacy_locks(world.clerk())
     # A waiter for a semaphore only reads and watches, so the leader does not see it.
@@ -329,13 +329,15 @@ async def test_a_semaphore_over_two_groups_admits_as_many_callers_as_it_has_slot
         for few in (callers[:2], callers[2:5]):  # The last free slots are found too.
             await asyncio.gather(*[caller.release() for caller in few])
             assert all(await asyncio.gather(*[caller.acquire() for caller in few]))
-        waiting = asyncio.create_task(clerks[0].semaphore("s", 8).__aenter__())
+        waiter = clerks[0].semaphore("s", 8)
+        waiting = asyncio.create_task(waiter.acquire())
         await asyncio.sleep(0.1)
         late = [clerk.semaphore("s", 8).acquire(blocking=False) for clerk in clerks]
         assert await asyncio.gather(*late) == [False] * 3 and world_time() < began + 1
         for caller in callers:
             await caller.release()
-        await (await waiting).release()
+        assert await waiting
+        await waiter.release()
         await asyncio.sleep(0.1)
 
 

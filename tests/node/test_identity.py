@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback"),
 ]
 
-OTHER_CLUSTER = "now belong to another cluster"
+OTHER_CLUSTER = "A clerk stays with its first cluster"
 # The parent uses its clerk, waits for a line, and then forks.
 FORKING = """
 import os, sys
@@ -33,7 +33,7 @@ print(clerk.get("k") is not None, flush=True)
 sys.stdin.readline()
 if not os.fork():
     try:
-        clerk.put("forked", "x")
+        clerk.put("forked", "x", timeout=1)
     except ShardKVError as error:
         print(error, flush=True)
     os._exit(0)
@@ -83,7 +83,7 @@ def test_a_cluster_that_is_founded_anew_rejects_the_running_clients(tmp_path_fac
         pending = nodes.enter_context(ThreadPoolExecutor(1)).submit(clerk.put, "pending", "x", timeout=240)
         nodes.callback(clerk.close)
         found("new")
-        for call in (lambda: clerk.get("k"), lambda: asyncio.run(looping.put("k", "x"))):
+        for call in (lambda: clerk.get("k"), lambda: asyncio.run(looping.put("k", "x", timeout=1))):
             with pytest.raises(ClusterReplaced, match=OTHER_CLUSTER):
                 call()
         assert OTHER_CLUSTER in forking.communicate("\n")[0]

@@ -136,14 +136,18 @@ async def test_a_gap_is_an_error_and_never_silent(world: World) -> None:
 
 @pytest.mark.costly
 @in_world(groups=(1, 2), shards=2)
-async def test_the_history_reports_the_gap_of_a_group_that_has_left(world: World) -> None:
+async def test_the_history_reports_the_gap_of_a_group_that_has_left_and_stopped(world: World) -> None:
     await retain(world, b"a/")
     clerk, since = world.clerk(), await passed_time(world)
     await clerk.put("a/1", "1")
     assert await listed(clerk, "a/", since) == [(b"a/1", None, b"1")]
     await asyncio.sleep(5)
-    await world.leave((await world.config()).lookup(b"a/").gid)
+    gid = (await world.config()).lookup(b"a/").gid
+    await world.leave(gid)
     await world.settle()
+    assert await listed(clerk, "a/", since) == [(b"a/1", None, b"1")]
+    for process in world.of(gid):
+        world.kill(process)
     with pytest.raises(ChangesLost, match="only from"):
         await listed(clerk, "a/", since)
 

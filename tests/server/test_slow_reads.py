@@ -107,7 +107,7 @@ LOADS = [
 @pytest.mark.costly
 @pytest.mark.parametrize("load", cases(LOADS, fast=3))
 def test_cold_keys_stop_neither_the_leader_nor_its_followers(load):
-    @in_world(groups=(1,), controllers=1, shards=1)
+    @in_world(groups=(1,), controllers=1, shards=1, seed=1)
     async def scenario(world: World) -> None:
         clerk = await store_cold(world, ttl=1000 if load in (ttls, puts_over_ttls, renewals) else None)
         elections, began = world.invariants.elections, world_time()

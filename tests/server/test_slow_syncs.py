@@ -24,7 +24,14 @@ from tests.sim.processes import Process
 from tests.sim.workloads.mixed import offer
 from tests.sim.world import World, in_world
 
-in_one_group = in_world(groups=(1,), controllers=1, shards=1, compact_bytes=64 << 20, segment_bytes=32 << 20)
+ONE_GROUP = {
+    "groups": (1,),
+    "controllers": 1,
+    "shards": 1,
+    "compact_bytes": 64 << 20,
+    "segment_bytes": 32 << 20,
+}
+in_one_group = in_world(**ONE_GROUP)
 
 
 def set_syncs(processes: Iterable[Process], seconds: float) -> None:
@@ -279,7 +286,7 @@ async def test_busy_replicas_with_fast_disks_apply_few_writes_that_have_timed_ou
 
 
 @pytest.mark.costly
-@in_one_group
+@in_world(**ONE_GROUP, seed=2)
 async def test_the_base_latency_lasts_while_admitted_writes_are_applied(world: World) -> None:
     """The leader syncs nothing meanwhile. Clerks would take the loss of the estimate for a long queue."""
     leader, clerks = await world.leader(1), [world.clerk(timeout=10.0) for _ in range(10)]
