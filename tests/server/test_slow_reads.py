@@ -107,14 +107,15 @@ LOADS = [
 @pytest.mark.costly
 @pytest.mark.parametrize("load", cases(LOADS, fast=3))
 def test_cold_keys_stop_neither_the_leader_nor_its_followers(load):
-    @in_world(groups=(1,), controllers=1, shards=1, seed=1)
+    @in_world(groups=(1,), controllers=1, shards=1)
     async def scenario(world: World) -> None:
         clerk = await store_cold(world, ttl=1000 if load in (ttls, puts_over_ttls, renewals) else None)
         elections, began = world.invariants.elections, world_time()
         await load(world, clerk)
         assert world_time() - began < len(KEYS) * READ_SECONDS / 2
         await world.converge(10.0)
-        assert 0 < blocked_reads(world) <= 2 * TRIAL_KEYS
+        # Each key before the first sample takes two reads. The sample, its trial and the sessions' sweep take 4.
+        assert 0 < blocked_reads(world) <= 2 * TRIAL_KEYS + 4
         assert world.invariants.elections == elections
         world.compare_replicas()
 
