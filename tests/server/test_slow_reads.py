@@ -114,7 +114,7 @@ def test_cold_keys_stop_neither_the_leader_nor_its_followers(load):
         await load(world, clerk)
         assert world_time() - began < len(KEYS) * READ_SECONDS / 2
         await world.converge(10.0)
-        # Each key before the first sample takes two reads. The sample, its trial and the sessions' sweep take 4.
+        # Each key before the first sample takes two reads. The sample, its trial and a sweep take four.
         assert 0 < blocked_reads(world) <= 2 * TRIAL_KEYS + 4
         assert world.invariants.elections == elections
         world.compare_replicas()
