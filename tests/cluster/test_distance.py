@@ -162,18 +162,18 @@ def test_a_backup_reads_the_data_from_near_replicas(monkeypatch: pytest.MonkeyPa
             process.skew_ms = 0  # Otherwise the backup would wait for the slowest clock.
         await world.clerk().put("k", "v")
         world.network.distance = three_sites(0.035)
-        asked: list[str] = []
+        asked = set[str]()
 
         async def call(address: str, method: str, payload: bytes, timeout: float) -> bytes:
             if method == "kv.view":
-                asked.append(address)
+                asked.add(address)
             return await original(address, method, payload, timeout)
 
         original = world._dialer.call
         world._dialer.call = call
         seconds = await seconds_of(Backup(world.controller, world._dialer, InMemory(), Random(1)).create())
-        assert set(asked) == {"g1-3:1", "g2-3:1"}, "only the nearest replicas are read"
-        assert asked[0] != asked[1], "the groups are asked at the same time"
-        assert seconds < 21 * 0.07, "a backup takes twenty round trips, one of them for the location's owner"
+        assert asked == {"g1-3:1", "g2-3:1"}, "only the nearest replicas are read"
+        # A backup takes up to twenty round trips, including one for the location's owner.
+        assert seconds < 21 * 0.07, "the groups are asked at the same time"
 
     scenario()
