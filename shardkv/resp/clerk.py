@@ -188,7 +188,8 @@ class ProxyClerk(LoginClerk):
     async def atomically(self, works: Sequence[TransactionalWork], expected: Expected) -> list[Reply] | None:
         """Execute the works as one transaction. Returns None, and does nothing, if an expectation fails.
 
-        As an exception, unconditional deletes that exceed the limits of a transaction are split into several.
+        As an exception, unconditional deletes of one key each are split into several transactions if they
+        exceed the limits of one. That is how django-redis deletes the keys of a pattern.
         """
         if self.blocked_keys.probes and len(written := footprint_of(works).written) > 1:
             await self._wait_for_keys(written & self.blocked_keys.probes.keys())
@@ -201,7 +202,7 @@ class ProxyClerk(LoginClerk):
         writes_by_work = [] if updates else [blind_writes(work) for work in works]
         writes = [step for part in writes_by_work for step in part or ()]
         if writes and None not in writes_by_work:
-            if not expected and all(step[0] == DELETE for step in writes):
+            if not expected and all(type(work) is tuple and work[0] == DELETE for work in works):
                 return join_replies(works, await self._delete_in_pieces(writes, may_split_by_group=False))
             with suppress(InSeveralGroups):
                 replies = await self.commit_blind(writes, expected)

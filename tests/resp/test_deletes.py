@@ -56,3 +56,18 @@ async def test_many_conflicts_do_not_make_the_count_approximate(world):
 
     intercept_commits(proxy, delete_one_first)
     assert await proxy.connect()("DEL", *KEYS) + sum(taken) == len(KEYS)
+
+
+def test_a_transaction_is_split_only_if_it_has_nothing_but_deletes_of_one_key_each(monkeypatch):
+    monkeypatch.setattr("shardkv.resp.clerk.MAX_KEYS", 4)
+    monkeypatch.setattr("shardkv.resp.clerk.MAX_PART_KEYS", 4)
+    monkeypatch.setattr("shardkv.resp.transaction.MAX_OPERATIONS", 8)
+
+    @in_world(groups=[1], shards=1, controllers=1, replicas=1)
+    async def scenario(world):
+        client, keys = (await start_proxy(world)).connect(), [f"b{number}" for number in range(6)]
+        await client.pipeline([["SET", key, 1] for key in keys])
+        assert kind_of((await client.pipeline(multi(["DEL", *keys])))[-1]) == "-ERR"
+        assert (await client.pipeline(multi(*(["DEL", key] for key in keys))))[-1] == [1] * len(keys)
+
+    scenario()
