@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from shardkv.admin.errors import Failed, convert_errors
+from shardkv.backup.retention.reserve import RESERVE_NAME
 from shardkv.backup.stores import aws_config
 from shardkv.backup.stores.encryption import KEY_ID_FILE, read_key_file
 from shardkv.backup.stores.open import normalize_url
@@ -68,7 +69,7 @@ def install_archiver(
 
 def _find_other_file(directory: Path) -> Path | None:
     """A file that is no part of a store. Below the top, it counts only if the service does not own it yet."""
-    expected = {*TOP_DIRECTORIES, KEY_ID_FILE, "lost+found"}
+    expected = {*TOP_DIRECTORIES, KEY_ID_FILE, RESERVE_NAME, "lost+found"}
     for path in directory.glob("*"):
         if path.name not in expected:
             return path

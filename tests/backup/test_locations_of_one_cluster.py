@@ -12,6 +12,7 @@ from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.retention.location_owner import ForeignArchive, check_own_location
 from shardkv.backup.retention.reserve import RESERVE_NAME
+from shardkv.cli.archive_service import _find_other_file
 from tests.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
@@ -102,3 +103,10 @@ def test_a_restore_rejects_an_archive_that_shares_no_group_with_the_backup(tmp_p
             await Restore(store, tmp_path).rebuild(manifest, max(at_ms, manifest.time_ms + 1))
 
     asyncio.run(scenario())
+
+
+def test_the_service_can_be_installed_on_a_location_with_a_reserve(tmp_path):
+    (tmp_path / RESERVE_NAME).touch()
+    assert _find_other_file(tmp_path) is None
+    (tmp_path / "notes").touch()
+    assert _find_other_file(tmp_path) == tmp_path / "notes"

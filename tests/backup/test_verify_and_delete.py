@@ -6,9 +6,12 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from shardkv.backup.history.account_records import AccountRecord, write_record
 from shardkv.backup.history.archive import save_gap_watermark, watermark_name
 from shardkv.backup.history.archive_check import ArchiveCheck
+from shardkv.backup.stores.clusters import groups_of
 from shardkv.cli.main import main
+from shardkv.shardctrler.access.accounts import Accounts
 from tests.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import add_backup
@@ -37,6 +40,16 @@ async def archive_two_groups(store):
         puts(log, "k", 20)
         names = await log.archive(store)
     return manifest, second, names
+
+
+def test_a_corrupt_newest_record_of_the_users_fails_the_verification(store):
+    manifest, _, _ = asyncio.run(archive_two_groups(store))
+    record = AccountRecord(Accounts(), 1, manifest.time_ms, groups_of(manifest))
+    name = asyncio.run(write_record(store, CLUSTER, record))
+    assert backup("verify").exit_code == 0
+    store.objects[name] = store.objects[name][:10]
+    done = backup("verify")
+    assert done.exit_code == 1 and "newest record of users" in done.output
 
 
 def test_an_intact_archive_is_read_once(store):
