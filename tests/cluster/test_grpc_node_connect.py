@@ -105,7 +105,9 @@ def test_a_watch_outlasts_a_blocked_event_loop_unless_the_ping_timeout_is_lowere
           setTimeout(() => setImmediate(() => resolve(block(1200))), 1050);
           block(1100);
         }));
-        await call(kv, "Put", { key, value: key });
+        // If the connection has ended, gRPC repeats this write, which takes an identity.
+        const identity = { session: Buffer.from(`${process.pid}`.padStart(16, "0")), seq: 1 };
+        await call(kv, "Put", { key, value: key, identity });
         console.log(await outcome);
     """
     assert output_of(node(script, replica)) == outcome
