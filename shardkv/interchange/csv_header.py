@@ -213,8 +213,10 @@ def _check_rows_before_data(head: _Head, header: Header, columns: Columns) -> No
         if other is not None and other.names != header.names:
             raise BadRecord(other.first_line, two_headers(header.first_line, other.first_line))
         row = head.row_at(at, header.separator)
-        # A row with only one cell may be a further line of a title, and shows nothing.
-        is_data = _cell(row.cells, key) and _count_filled(row.cells) > 1 and not COMMENT_TEXT.match(row.text)
+        # A further line of a title may have one cell, or be prose with too few, like "May 1, 2024".
+        is_short_prose = len(row.cells) < header.width and f"{header.separator} " in row.text
+        may_be_title = _count_filled(row.cells) <= 1 or is_short_prose
+        is_data = _cell(row.cells, key) and not may_be_title and not COMMENT_TEXT.match(row.text)
         if is_data and other is None:
             return
         at = head.position(row.last_line) + 1

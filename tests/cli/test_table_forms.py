@@ -91,6 +91,7 @@ def test_only_a_row_near_the_top_that_names_the_keys_column_gets_a_warning(rows_
         "Sorted by,ID",
         "Sorted by:,ID,\n,,",
         "Customers by name, ID\n",
+        "Customers by name, ID, city\nMay 1, 2024\n",
         "ID;export\nJanuary",
         "ID",
         "#,ID\nJanuary,",
