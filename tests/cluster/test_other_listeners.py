@@ -229,8 +229,9 @@ def test_the_smaller_listeners_of_a_cluster_with_tls(
     with ShardClerk(live.controllers, timeout=10, tls=ann) as clerk:
         put(live, ann, b"by-ann", b"1", identity)
         put(live, root, b"by-root", b"2", identity)
-        put(live, ann, b"by-ann", b"again", identity)
-        assert clerk.get("by-ann") == b"1", "a retry gets its reply, and is not applied again"
+        assert clerk.cas("by-ann", "1", "later")
+        put(live, ann, b"by-ann", b"1", identity)
+        assert clerk.get("by-ann") == b"later", "a retry gets its reply, and is not applied again"
         assert clerk.get("by-root") == b"2", "sessions of different users are separate, even with equal numbers"
     with pytest.raises(grpc.RpcError) as denied:
         put(live, guest, b"by-guest", b"3", pb.Identity())

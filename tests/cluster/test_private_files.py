@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from bench.live import LiveCluster, attempt
+from shardkv.backup.retention.reserve import RESERVE_NAME
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
 from shardkv.wire.rpc import listener
 from shardkv.wire.rpc.listener import PrivateSocket
@@ -65,6 +66,7 @@ def test_only_the_owner_can_read_the_files_of_a_cluster_whatever_the_umask_is(tm
         cluster.cluster().stop_all()
         loosen(cluster.directory)
         loosen(place)
+        (place / RESERVE_NAME).unlink()  # Such a version wrote none.
         cluster.up()
         assert open_to_others(cluster.directory) == []
         for process in cluster.cluster().processes:

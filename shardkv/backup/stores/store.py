@@ -60,7 +60,7 @@ try:
 except ImportError:
     fastest_zlib = zlib
 
-# Every object's name begins with one of these.
+# All objects are in these directories, apart from the key's id and the reserve.
 TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive", "accounts", "holds", "corrupt")
 # A shared bucket may have other objects in these directories, so the names that get deleted have strict forms.
 BACKUP_ID = r"\d{8}T\d{6}Z-[0-9a-f]{6}"
