@@ -212,7 +212,8 @@ def test_everyone_finds_a_leaving_group_whose_replicas_were_all_replaced(keeps_r
             world.kill(world.of(1)[0])  # Now nobody redirects a clerk.
             assert await world.clerk(10.0).get("z") == b"after"
             await world.start(world.of(1)[0])
-        assert (await run(world, "admin leave 2 --wait"))["left"]["2"]["can_stop"]
+        left = (await run(world, "admin leave 2 --wait"))["left"]["2"]
+        assert not left["can_stop"] and left["retained_until_ms"], "only its retained changes are still needed"
         world.kill(new)
         assert await clerk.get("z") == b"after"
 

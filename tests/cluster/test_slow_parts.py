@@ -51,6 +51,7 @@ def test_a_slow_leader_gives_way_and_says_why(name, caplog):
 def test_a_slow_follower_costs_nothing(name):
     async def scenario(group):
         group.load()
+        await asyncio.sleep(1)  # A new clerk may try any replica first.
         group.inject(name, group.followers[0])
         assert await group.longest_call(20) < 0.05
         assert group.elections == 0
@@ -66,9 +67,10 @@ def test_a_group_of_slow_replicas_keeps_serving(name):
         assert await group.longest_call(40) < 30
         # Two leaders may try a successor. At 0.03 Mbit/s, no successor has all entries, and one of them loses.
         max_elections = 0 if "syncs" in name else 3 if "0.03 Mbit/s" in name else 2
-        # At 0.1 Mbit/s, the successor races with the other follower for the leader's last entries. If it loses,
-        # an election without a handover follows, and its winner lets the successor try again.
-        has_lost_race = "0.1 Mbit/s" in name and group.elections == sum(group.handovers.values()) + 1
+        # At 0.1 and 0.3 Mbit/s, the successor races with the other follower for the leader's last entries. If
+        # it loses, an election without a handover follows, and its winner lets the successor try again.
+        has_race = "0.1 Mbit/s" in name or "0.3 Mbit/s" in name
+        has_lost_race = has_race and group.elections == sum(group.handovers.values()) + 1
         assert group.elections <= max_elections + (2 if has_lost_race else 0)
 
     simulate(scenario)
