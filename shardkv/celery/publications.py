@@ -11,6 +11,7 @@ have finished and deleted the first job meanwhile. Only the clerk's session know
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,6 +33,8 @@ T = TypeVar("T")
 # kombu uses the same dict of properties for all attempts of one publication, and for no other. This property
 # holds the error that has ended the publication for good.
 FAILURE_PROPERTY = "shardkv_failure"
+
+log = logging.getLogger(__name__)
 
 
 class Write(Protocol):
@@ -121,6 +124,10 @@ class Publication:
         if unknown.claim is not None:
             with suppress(SessionExpired):
                 return self._clerk.settle(unknown)
+        log.warning(
+            "the cluster no longer knows whether it has stored %s, which is not sent again",
+            messages.describe(self._envelope),
+        )
         # This is no error of an outage, so it ends the wait. Sending the task again could start it twice.
         raise ShardKVError(f"the cluster no longer knows the outcome of a write ({unknown})")
 

@@ -135,6 +135,12 @@ def test_a_shard_may_move_on_once_it_was_seen_at_its_target(num, awaited, is_und
     assert bool(superseded.reason) == is_undone
 
 
+def slow_down(world):
+    """Let a move of an empty shard last long enough to be measured."""
+    for process in (*world.of(1), *world.of(2)):
+        process.disk.faults.sync_seconds = (0.05, 0.05)
+
+
 async def hang(*_):
     await asyncio.Event().wait()
 
@@ -145,6 +151,7 @@ def test_the_command_does_not_depend_on_the_request_for_sizes(failure):
     async def scenario(world):
         await world.settle()
         shard = (await world.config()).lookup(b"a")
+        slow_down(world)
         began = world_time()
         with mock.patch.object(move_cost, "fetch_status", mock.AsyncMock(side_effect=failure)):
             output = await admin(world, f"move {shard.id} {3 - shard.gid} --wait")
@@ -169,6 +176,7 @@ async def test_the_client_sessions_of_an_empty_shard_do_not_count_as_data(world)
     for _ in range(20):
         await world.clerk().delete(b"a")
     shard = (await world.config()).lookup(b"a")
+    slow_down(world)
     outputs = [await admin(world, f"move {shard.id} {gid} --wait") for gid in [3 - shard.gid, shard.gid] * 3]
     endings = {output.rpartition(", and ")[2] for output in outputs}
     assert endings - {"ended before the data was measured\n"} == {"carried no data\n"}
