@@ -3,7 +3,7 @@
 The promise is this: once a call has ended, even by an error or a cancellation, its writes never take effect
 after a later write, range delete or transaction of the clerk on those keys. Plain reads never wait.
 
-An orphan stays in the `OperationTable` until the servers have said what became of it. The chain of writes at
+An orphan stays in the `OperationTable` until the servers have reported its outcome. The chain of writes at
 each key (`operations.py`) already keeps later writes to that key behind it. This module covers the remainder:
 
     the orphan is             the later call                           how it waits

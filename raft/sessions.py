@@ -19,7 +19,7 @@ and the client reissues the write. When our own time jumps (a shard arrives from
 the group was down), no entry expires for another `ttl_ms` (`SessionClock`), so the jump loses no session.
 
 A client without an issue time has only the entry's lifetime to rely on. A step of up to half of `ttl_ms` cannot
-be told from an idle period, so it does not count as a jump. But our time only ever steps up to a wall time. So
+be distinguished from an idle period, so it is no jump. But our time only ever steps up to a wall time. So
 an entry is never dated before the wall time of its write, and such a step takes nothing from its lifetime.
 
 A write's number must be less than `MAX_SEQ_WINDOW` above the low-water mark. A higher one is rejected until the

@@ -3,7 +3,7 @@
 A load validates each file, or a copy of each pipe, before it writes anything, and then writes the records in
 batches. It prepares and starts each batch while the previous one is in flight. A batch counts as loaded only
 once all earlier ones are. So after a failure, all records up to a known line are loaded, and the error says how
-to resume. A dump reads a snapshot, unless it is told to scan the live keys.
+to resume. A dump reads a snapshot, unless the user asks for a scan of the live keys.
 """
 
 from __future__ import annotations

@@ -125,7 +125,7 @@ async def restore_users(
 
 
 async def _add_accounts(session: Session, saved: Accounts, was_enabled: bool, login: FindLogin) -> str:
-    """Send the accounts until no process could admit a stranger. Returns the controllers' warning, if any.
+    """Send the accounts until every process requires a login. Returns the controllers' warning, if any.
 
     A repetition changes nothing, but makes the controllers wait for the processes again.
     """

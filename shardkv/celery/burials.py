@@ -161,7 +161,9 @@ class Burials:
         if meta["status"] not in states.READY_STATES or isinstance(meta["result"], TaskBuried):
             return False
         if isinstance(backend, Backend) and envelope is not None and envelope["headers"].get("group"):
-            error = TaskBuried(f"task {task_id} has ended, but its worker was lost before it told the chord")
+            error = TaskBuried(
+                f"task {task_id} has ended, but its worker was lost before it notified the chord"
+            )
             error.__cause__ = cause
             self._fail_chord(envelope, error)
         return True

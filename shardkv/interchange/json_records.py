@@ -214,8 +214,8 @@ def _records(
     report: Report,
 ) -> Iterator[Record]:
     """Read all numbered items in one format: as whole rows, entries of `store`, or plain records."""
-    usual_ttl_name = columns.ttl_name(is_dump=False)
-    used = {columns.key, columns.value, usual_ttl_name}
+    chosen_ttl_name = columns.ttl_name(is_dump=False)
+    used = {columns.key, columns.value, chosen_ttl_name}
     for number, item in items:
         try:
             if columns.is_whole_row:
@@ -228,7 +228,7 @@ def _records(
                 if entry is not None:
                     yield Record(number, *entry, None, unit)
                 continue
-            ttl_name = usual_ttl_name
+            ttl_name = chosen_ttl_name
             if not used.issuperset(fields):
                 ttl_name = columns.ttl_name(is_dump=_is_dumped(item))
                 unknown = fields.keys() - used - {ttl_name}

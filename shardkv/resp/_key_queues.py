@@ -184,7 +184,7 @@ class KeyQueue:
         outcomes: dict[WaitingCommand, Outcome] = {}
 
         def check_commit() -> None:
-            # The client of a command that has ended was told that nothing was done.
+            # The client of a command that has ended has got the reply that nothing was done.
             if any(command.outcome.done() for command in outcomes):
                 raise TransactionConflict("a command has ended during the attempt")
 

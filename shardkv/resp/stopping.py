@@ -25,7 +25,7 @@ class Stage(IntEnum):
     """The stages of a planned stop, in order."""
 
     SERVING = 0
-    DRAINING = 1  # Commands run as usual, but their replies are held back.
+    DRAINING = 1  # Commands run normally, but their replies are held back.
     REJECTING = 2  # No command begins. Those that wait get errors once the client is quiet.
     INTERRUPTING = 3  # The commands in flight get the error that their outcome is unknown.
 

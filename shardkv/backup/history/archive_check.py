@@ -1,7 +1,7 @@
 """Verifies the part of the archive that follows a backup: every object is there, and matches its checksum.
 
 A gap that the archiver has recorded is no corruption, and `RecoveryWindows` reports it. Other entries that are
-missing cannot be told from a lost object, so they count as one.
+missing cannot be distinguished from a lost object, so they count as one.
 """
 
 from __future__ import annotations

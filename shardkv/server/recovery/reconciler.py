@@ -344,7 +344,7 @@ class Reconciler:
 
         The leader may be deposed, or still be replaying its log. So it must first pass a read barrier, which
         precedes every request with `restart`. This one names no migration, and announces our recovery
-        instead. So the group deletes no copy in the status because of what this group has said before that.
+        instead. So the group deletes no copy in the status because of what this group has replied before that.
         """
         request = pb.ServesRequest(
             restart=True, recovered_gid=self.machine.gid, recovered_term=self.replica.term
