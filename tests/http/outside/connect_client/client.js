@@ -29,7 +29,7 @@ async function unaryCalls() {
   const absent = await kv.get({ key: key("absent") });
   // A JavaScript number cannot hold this amount exactly.
   const increment = { key: key("counter"), by: 2n ** 53n + 1n };
-  const once = { headers: { "Idempotency-Key": "only-once" } };
+  const once = { headers: { "Idempotency-Key": `only-once-${codec}` } };
   await kv.incr(increment, once);
   const repeated = await kv.incr(increment, once);
   return { value: hex(stored.value), found: [stored.found, absent.found], counter: String(repeated.value) };
