@@ -626,7 +626,7 @@ def requests_for(http, prefix):
         "put-if": lambda: http("PUT", f"/v1/kv/{prefix}put-if", "1", If_None_Match="*"),
         "incr": lambda: http.post("Incr", {"key": key_of("incr"), "by": 1}),
         "txn": lambda: http.post("Txn", {"write": [{"key": key_of("txn"), "add": 1}]}),
-        "once": lambda: http.post("Incr", {"key": key_of("once"), "by": 1}, Idempotency_Key="a"),
+        "once": lambda: http.post("Incr", {"key": key_of("once"), "by": 1}, Idempotency_Key=prefix),
     }
 
 

@@ -161,8 +161,9 @@ async def test_a_lagging_follower_gets_a_snapshot_then_the_log(world: RaftWorld)
 
 
 @pytest.mark.costly
-@in_world(3, compact_bytes=100, network_faults=NetworkFaults(loss=0.1, repeat=0.1, long_delay=0.1))
+@in_world(3, seed=1, compact_bytes=100, network_faults=NetworkFaults(loss=0.1, repeat=0.1, long_delay=0.1))
 async def test_a_lagging_follower_gets_a_snapshot_on_a_bad_network(world: RaftWorld) -> None:
+    """With some seeds, delayed messages or a new leader's log make the snapshot unnecessary."""
     await _left_behind(world, crash=False)
 
 
