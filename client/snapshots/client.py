@@ -85,7 +85,13 @@ class SnapshotClient:
         coordinator = SnapshotCoordinator(self._calls, deadline, waits_for_upgrade)
         # The task must not keep `pins` alive, nor return a snapshot that has no owner yet.
         pins_ref = None if pins is None else ref(pins)
-        return await RestartingTask(partial(self._take, coordinator, ranges, pins_ref))
+        taking = RestartingTask(partial(self._take, coordinator, ranges, pins_ref))
+        try:
+            return await taking
+        except asyncio.CancelledError:
+            if taking.done() and not taking.cancelled() and taking.exception() is None:
+                self._release_abandoned(taking.result())  # The cancellation has come with the result.
+            raise
 
     async def _take(
         self, coordinator: SnapshotCoordinator, ranges: KeyRanges | None, pins_ref: ref[Sized] | None
