@@ -1,5 +1,7 @@
 """The rows about the HTTP proxy and the Redis proxy."""
 
+import asyncio
+
 import pytest
 
 from shardkv.client.limits import HIGHEST_LIMITS
@@ -39,8 +41,11 @@ def test_the_token_of_a_watch_of_many_shards_resumes_only_in_a_body():
 
     async def scenario(cluster):
         await cluster.spread(keys)
+        # A token from the initial listing would be followed by the resets of the remaining shards.
+        watching = asyncio.create_task(cluster.http.watch_until("", lambda event: "value" in event))
+        await asyncio.sleep(1)
         await cluster.clerk.put(keys[-1], b"first")
-        *_, change = await cluster.http.watch_until("", lambda event: "value" in event)
+        *_, change = await watching
         async with cluster.refusing("invalid", "too long"):
             await cluster.http.watch_until(f"after={change['token']}", bool)
         await cluster.clerk.put(keys[-1], b"second")

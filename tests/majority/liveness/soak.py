@@ -21,6 +21,7 @@ from itertools import product
 from random import Random
 from unittest import mock
 
+from shardkv.client.operations import MAX_LAG_SECONDS
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.pacing import Pacer
@@ -340,7 +341,12 @@ def run_seed(
         await run.world.close()
         return run.counts + world.twins.counts
 
-    with loop.logging_disabled():
+    # The clerk's limit for an outdated time is a share of the sessions' lifetime, and must shrink with it.
+    scale = (outlast or DEFAULT_TIMERS).session_ttl_ms / DEFAULT_TIMERS.session_ttl_ms
+    with (
+        loop.logging_disabled(),
+        mock.patch("shardkv.client.operations.MAX_LAG_SECONDS", scale * MAX_LAG_SECONDS),
+    ):
         return loop.run(main(), seed=seed)
 
 
