@@ -35,6 +35,7 @@ MAX_LENGTHS = {
     "ChangeBuffer._items": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
     "ChangeBuffer._terms": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
     "LeaderReads.sent_at": MAX_TIMED_BROADCASTS,
+    "OlderCopyDetector._reported": 2,  # A leader keeps its last report to each follower.
     "HeatMap.columns": 8,
     "TouchRing._hashes": 2 * touches.PAGE_BYTES,
     "LoadStatistics.windows": 2,  # Each group has a deque with a maximum length.
