@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.process.child import STOP_SECONDS
 from shardkv.resp.proxy import RedisProxy
-from shardkv.resp.stopping import QUIET_SECONDS, STOPPING
+from shardkv.resp.stopping import MAX_HELD_BYTES, MAX_HOLD_SECONDS, QUIET_SECONDS, STOPPING, ReplyHold
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import kind_of, multi, now, slow_down
 from tests.sim.environment.network import SimDialer
@@ -142,3 +142,11 @@ def test_a_command_that_outlasts_the_stop_gets_an_error_instead_of_no_reply(comm
         assert kinds == [*["-UNKNOWN"] * len(commands), "-UNAVAILABLE"]
 
     scenario()
+
+
+def test_replies_are_held_back_only_up_to_an_age_and_a_size():
+    hold, small = ReplyHold(0.0), [b"1", b"2", b"3"]
+    assert hold.count_releasable(small, MAX_HOLD_SECONDS / 2) == 0
+    assert hold.count_releasable(small, MAX_HOLD_SECONDS) == 2
+    assert hold.count_releasable(small, 1.5 * MAX_HOLD_SECONDS) == 0, "the age counts from the last release"
+    assert hold.count_releasable([bytes(MAX_HELD_BYTES - 1), b"1"], 1.5 * MAX_HOLD_SECONDS) == 1
