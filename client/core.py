@@ -199,6 +199,8 @@ class ClerkCore:
 
     def may_have_orphans(self, keys: Collection[bytes], spans: Collection[Span]) -> bool:
         """Return False only if a `Barrier` would pass at once. Any thread may call this."""
+        if not keys and not spans:
+            return False
         # An attempt enters the table before it leaves `attempts`, so this order misses none.
         if self.direct is not None and any(attempt.is_cancelled for attempt in list(self.direct.attempts)):
             return True

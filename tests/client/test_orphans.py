@@ -178,6 +178,17 @@ async def test_a_commit_is_not_sent_if_its_call_has_ended_before_the_core_gets_i
 
 
 @in_world(**TWO_GROUPS)
+async def test_a_call_that_reads_no_key_needs_no_barrier_beside_a_range_delete(world):
+    clerk = world.clerk(timeout=1)
+    await clerk.put(KEY, "first")
+    hold_requests(world, lambda frame: FAR_KEY not in [key for _, _, key, _ in operations(frame)])
+    with pytest.raises(OutcomeUnknown):
+        await clerk.delete_range(None, None)
+    assert clerk._core.may_have_orphans([KEY.encode()], ())
+    assert not clerk._core.may_have_orphans((), ())
+
+
+@in_world(**TWO_GROUPS)
 async def test_plain_reads_and_other_shards_do_not_wait_for_a_range_delete(world):
     clerk = world.clerk(timeout=1)
     await clerk.put(KEY, "first")
