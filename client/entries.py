@@ -38,11 +38,6 @@ class Entry(Generic[ValueT]):
     the transactions and snapshots of servers up to 0.8. Two entries that differ only in it are equal."""
 
 
-# The pickles of releases up to 0.7 have no version, which the constructor supplies. Early versions of Python
-# 3.11 replace a `__setstate__` in a dataclass's body.
-setattr(Entry, "__setstate__", lambda entry, state: Entry.__init__(entry, *state))  # noqa: B010
-
-
 def to_entry(found: WireEntry | None) -> Entry | None:
     if found is None:
         return None

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from itertools import groupby
 from math import inf
-from typing import Any
 
 from shardkv.client.operations import Operation
 from shardkv.wire.kv.entries import WireEntry
@@ -90,12 +89,6 @@ def leading_run(operations: Iterable[Operation]) -> int:
     """
     _, run = next(groupby(operations, has_condition))
     return len(list(run))
-
-
-def restore_change(change: Any, state: list[object]) -> None:
-    """Unpickle a watch's `Change`. The pickles of releases up to 0.7 lack its last fields."""
-    for at, each in enumerate(fields(change)):
-        object.__setattr__(change, each.name, state[at] if at < len(state) else each.default)
 
 
 class LockStreaks:

@@ -8,6 +8,7 @@ send later writes to the key. It gives up only when the servers would reject the
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Container
 
 from shardkv.client.errors import (
@@ -40,9 +41,8 @@ from shardkv.client.operations import (
 from shardkv.shardctrler.shard_map import ShardId
 from shardkv.wire.calls import Rejection
 from shardkv.wire.kv.frames import ABANDON, GET, Status
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # A clerk that keeps no order among its writes gives up on an abandon request after this long.
 UNORDERED_ABANDON_SECONDS = 60.0

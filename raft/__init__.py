@@ -25,7 +25,3 @@ The other folders keep a group running over time:
     quiet_groups/   expires sessions and bounds the log while few writes arrive
     relay/          calls other groups through a third replica, if a link is broken
 """
-
-from shardkv._former_paths import forward_former_paths
-
-forward_former_paths(__name__)

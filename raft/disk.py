@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import platform
 import re
@@ -30,11 +31,10 @@ from typing import Generic, NamedTuple, TypeVar
 from shardkv.raft.errors import CorruptState, DirectoryInUse
 from shardkv.raft.file_permissions import FILE_MODE, make_directory
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, write_all
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_file
 from shardkv.wire.util.tasks import resolve
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 SLOW_APPEND_SECONDS = 1.0  # An append that takes longer than this is logged.
 # The names of the files that can be large: the state, log segments and backlog files.

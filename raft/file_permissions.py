@@ -8,15 +8,15 @@ A directory of another user, or one with the sticky bit (`/tmp`), is left unchan
 
 from __future__ import annotations
 
+import logging
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.text import plural
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
 GROUP_AND_WORLD_BITS, WORLD_BITS = 0o077, 0o007

@@ -26,6 +26,7 @@ is corrupt too. The record lags by a second, so the status still reports each tr
 from __future__ import annotations
 
 import asyncio
+import logging
 import struct
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -58,10 +59,9 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.protocol.ready import Write, merge_writes
 from shardkv.raft.protocol.waits import Wait
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 3
 SEGMENT_MAGIC = b"SKVWAL\0\0"

@@ -31,7 +31,3 @@ These add their own state to the same state machine:
     access/         stores users and quotas
     recovery/       handles the loss of all disks of the controllers or of a group
 """
-
-from shardkv._former_paths import forward_former_paths
-
-forward_former_paths(__name__)

@@ -92,8 +92,3 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SESSIONSTATE']._serialized_start=4278
   _globals['_SESSIONSTATE']._serialized_end=4325
 # @@protoc_insertion_point(module_scope)
-
-# Programs look up the service and the messages of both files here.
-from shardkv.shardctrler.controller_pb2 import DESCRIPTOR as _PUBLIC
-from shardkv.wire.util.descriptors import JoinedFile as _JoinedFile
-DESCRIPTOR = _JoinedFile(_PUBLIC, DESCRIPTOR)

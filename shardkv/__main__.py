@@ -89,18 +89,5 @@ def open_standard_files() -> None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115 (stays open until exit)
 
 
-def __getattr__(name: str) -> object:
-    """Provide four released names. `_former_paths.py` would add imports before `main` handles Ctrl-C."""
-    if name == "resume_garbage_collection":
-        from shardkv.cli.main import resume_garbage_collection
-
-        return resume_garbage_collection
-    if name not in ("CLI_PACKAGES", "EXTRAS", "SERVER_PACKAGES"):
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from shardkv.wire.util import extras
-
-    return getattr(extras, name)
-
-
 if __name__ == "__main__":
     main()

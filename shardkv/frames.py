@@ -1,4 +1,4 @@
-"""`Limits` under the name that it had in version 0.1, for programs that pass it to a clerk."""
+"""A second public path of `Limits`, for programs that pass it to a clerk."""
 
 from shardkv.wire.kv.frames import Limits
 

@@ -128,8 +128,3 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHANGELOGSTATE_ARRIVAL']._serialized_start=6504
   _globals['_CHANGELOGSTATE_ARRIVAL']._serialized_end=6635
 # @@protoc_insertion_point(module_scope)
-
-# Programs look up the service and the messages of both files here.
-from shardkv.kv_pb2 import DESCRIPTOR as _PUBLIC
-from shardkv.wire.util.descriptors import JoinedFile as _JoinedFile
-DESCRIPTOR = _JoinedFile(_PUBLIC, DESCRIPTOR)

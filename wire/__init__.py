@@ -8,7 +8,3 @@
 - `util/`: small utilities that the client and the servers share.
 - `status.py` and `brief_status.py`: the fields of a replica's status.
 """
-
-from shardkv._former_paths import forward_former_paths
-
-forward_former_paths(__name__)

@@ -13,7 +13,7 @@ their types. `ReplicaStatus`, near the end, is the whole reply. The classes befo
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any
+from typing import Annotated
 
 from shardkv.wire.util.document import Document, Json
 
@@ -446,21 +446,6 @@ class ChangeLogStatus(Document):
     needed_until_ms: int = 0
 
 
-class _SpaceOfOlderRelease:
-    """The default of `space`. Older releases send only `room`, with PLENTY for ENOUGH.
-
-    This is a descriptor without `__set__`, so Python calls it only if the status has no `space` of its own.
-    """
-
-    def __get__(self, status: Any, owner: type) -> str:
-        if status is None:  # The attribute was read on the class.
-            return "ENOUGH"
-        return "ENOUGH" if status.room in (None, "PLENTY") else status.room
-
-
-_SPACE_OF_OLDER_RELEASE: Any = _SpaceOfOlderRelease()
-
-
 class ReplicaStatus(Document):
     """The status of one replica of a group or of the controller."""
 
@@ -484,8 +469,7 @@ class ReplicaStatus(Document):
     pace: PaceStatus | None = None  # Releases before 0.9 send none.
 
     # ---- Storage
-    space: str = _SPACE_OF_OLDER_RELEASE  # ENOUGH, LOW or FULL.
-    room: str | None = None  # This is `space` under the names of release 0.1, which scripts may still read.
+    space: str = "ENOUGH"  # ENOUGH, LOW or FULL.
     free_bytes: int = 0
     volume: VolumeStatus | None = None
     state_bytes: int = 0

@@ -15,7 +15,7 @@ from statistics import median
 
 from bench.cpu import cpu_seconds
 from bench.vs_etcd.etcd_client import TIMEOUT_SECONDS, EtcdClient, open_channel
-from shardkv import Login, ShardClerk, Tls, shardkv_pb2, shardkv_pb2_grpc
+from shardkv import Login, ShardClerk, Tls, kv_pb2_grpc, shardkv_pb2
 
 PROCESSES = 32
 KEYS_PER_PROCESS = 100
@@ -41,7 +41,7 @@ class GrpcClient:
     """Calls one replica of shardkv through the generated stub."""
 
     def __init__(self, address: str) -> None:
-        self._stub = shardkv_pb2_grpc.KVStub(open_channel(address))
+        self._stub = kv_pb2_grpc.KVStub(open_channel(address))
 
     def put(self, key: bytes, value: bytes) -> None:
         self._stub.Put(shardkv_pb2.PutRequest(key=key, value=value), timeout=TIMEOUT_SECONDS)

@@ -27,7 +27,6 @@ from shardkv.client.errors import ShardKVError, SnapshotExpired
 from shardkv.client.ranges.fan_out import probe_count
 from shardkv.client.ranges.listing import ListPager
 from shardkv.client.requests import (
-    ByKey,
     K,
     Key,
     Request,
@@ -201,7 +200,7 @@ class Snapshot:
         wanted = [check_key(key, clerk._limits, timeout) for key in given_keys]
         seconds = clerk._remaining(deadline)  # A blocking clerk may have fetched the limits for a long key.
         values = clerk._on_loop(partial(clerk._core.snapshots.get_many, self._handle, wanted, seconds))
-        return ByKey(zip(given_keys, values, strict=True))
+        return dict(zip(given_keys, values, strict=True))
 
     @overload
     def scan(

@@ -13,6 +13,7 @@ therefore yields each key's changes in order, while it holds only one page per g
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import Counter, deque
 from collections.abc import Coroutine
@@ -37,15 +38,13 @@ from shardkv.client.watches.manager import OPTIONS as WATCH_OPTIONS
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.locating.shard_search import ask_groups
 from shardkv.shardctrler.shard_map import Config, Gid, Group, Retention
-from shardkv.wire.kv.history import LAST_ENTRY as LAST_ENTRY
 from shardkv.wire.kv.history import NOT_COVERED, Detail, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
 from shardkv.wire.status import ReplicaStatus
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.read_meter import report_read_bytes
 from shardkv.wire.util.text import format_time
 
-logger = logger_of(__name__)
+logger = logging.getLogger(__name__)
 
 MAX_SKEW_SECONDS = 60  # A time that is further ahead of this machine's clock is taken for a mistake.
 

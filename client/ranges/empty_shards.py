@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
-from shardkv.client.core import ClerkCore as Core  # Releases up to 0.13 defined this name here.
+from shardkv.client.core import ClerkCore
 from shardkv.client.errors import BadRequest, PermissionDenied, ShardKVError
 from shardkv.client.operations import Operation
 from shardkv.client.ranges.fan_out import OPTIONS, pieces_of, probe_count
@@ -62,7 +62,7 @@ class EmptyRun:
     def on_page(self, is_empty: bool) -> None:
         self._length = self._length + 1 if is_empty else 0
 
-    async def skip(self, core: Core, request: Request, timeout: float) -> Request:
+    async def skip(self, core: ClerkCore, request: Request, timeout: float) -> Request:
         """Move a request past the empty shards at which it begins. This runs on the clerk's event loop."""
         kind, key, argument = request
         if kind == SCAN_OP:
@@ -80,7 +80,7 @@ class EmptyRun:
         start, end = spans[skipped]
         return kind, end if reverse else start, argument
 
-    async def _count_empty(self, core: Core, probes: Sequence[Request], timeout: float) -> int:
+    async def _count_empty(self, core: ClerkCore, probes: Sequence[Request], timeout: float) -> int:
         """The number of probes before the first that finds a key or fails. Later ones are not awaited."""
         deadline = core.loop.time() + timeout
         futures: list[asyncio.Future[tuple[int, bytes]]] = [core.loop.create_future() for _ in probes]

@@ -25,7 +25,6 @@ from shardkv.client.errors import ShardKVError, SnapshotExpired
 from shardkv.client.ranges.fan_out import probe_count
 from shardkv.client.ranges.listing import ListPager
 from shardkv.client.requests import (
-    ByKey,
     K,
     Key,
     Request,
@@ -203,7 +202,7 @@ class AsyncSnapshot:
         wanted = [check_key(key, clerk._limits, timeout) for key in given_keys]
         seconds = clerk._remaining(deadline)  # A blocking clerk may have fetched the limits for a long key.
         values = await clerk._on_loop(partial(clerk._core.snapshots.get_many, self._handle, wanted, seconds))
-        return ByKey(zip(given_keys, values, strict=True))
+        return dict(zip(given_keys, values, strict=True))
 
     @overload
     def scan(

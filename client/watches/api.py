@@ -23,7 +23,7 @@ from shardkv.client.watches.feeds import CHECK_SECONDS, Feed, WatchRequest
 from shardkv.client.watches.manager import *  # noqa: F403  Programs import the events from this module.
 from shardkv.client.watches.manager import Change as Change
 from shardkv.client.watches.manager import Reset as Reset
-from shardkv.client.watches.manager import ResumePoint, TokenSource, WatchBuffer, decode_token
+from shardkv.client.watches.manager import ResumePoint, WatchBuffer, decode_token
 from shardkv.client.watches.manager import Synced as Synced
 from shardkv.wire.util import platform
 
@@ -308,13 +308,3 @@ class AsyncWatch(WatchBase[E_co], AsyncGenerator[E_co, None]):
     async def athrow(self, kind: Any, value: Any = None, traceback: Any = None, /) -> E_co:
         """Close the watch and raise the exception, as an asynchronous generator does."""
         self._throw(kind, value, traceback)
-
-
-class PickledTokenSource(TokenSource):
-    """`TokenSource` in the pickles of releases 0.3 and 0.4, which call its field `end_cursor` `upto`."""
-
-    __slots__ = ()
-    upto = property(fset=lambda source, cursor: setattr(source, "end_cursor", cursor))
-
-
-Told = PickledTokenSource  # Those pickles look the class up by this name, in this module.

@@ -17,6 +17,7 @@ first proves that it is current, so a watch that is cut off from the quorum gets
 from __future__ import annotations
 
 import asyncio
+import logging
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -38,7 +39,6 @@ from shardkv.client.errors import (
     Unavailable,
 )
 from shardkv.client.generics import KeyT, ValueT
-from shardkv.client.legacy import restore_change
 from shardkv.client.ranges.fan_out import next_width, pieces_of
 from shardkv.client.requests import check_token, quoted
 from shardkv.client.runtime._restarting import RestartingTask
@@ -66,10 +66,9 @@ from shardkv.wire.kv.watches import (
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util import backoff, platform
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 LONG_POLL_SECONDS = 10.0  # A replica holds a long poll for up to this long.
 
@@ -176,10 +175,6 @@ class Change(Generic[KeyT, ValueT]):
     def token(self) -> str:
         """A resume token. Pass it to `watch(after=…)`, in any process, to continue after this change."""
         return self._told.token(self._number)
-
-
-# Early versions of Python 3.11 replace a `__setstate__` in a dataclass's body.
-setattr(Change, "__setstate__", restore_change)  # noqa: B010 (type checkers reject the assignment)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ starts again.
 from __future__ import annotations
 
 import asyncio
+import logging
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -38,10 +39,9 @@ from shardkv.raft.protocol.messages import Entry, Index, NodeId, Term
 from shardkv.raft.protocol.progress import Progress
 from shardkv.raft.protocol.state import followers_of
 from shardkv.raft.wal import pack_entries, unpack_entries
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.text import format_size
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 PREFIX = "backlog-"
 MAGIC = b"SKVBKLOG"

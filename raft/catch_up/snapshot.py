@@ -20,6 +20,7 @@ have different bytes. The receiver accepts one stream at a time, the newest:
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
@@ -43,9 +44,8 @@ from shardkv.raft.protocol.messages import (
     Term,
 )
 from shardkv.raft.protocol.ready import Ready
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 class SnapshotSource(Protocol):

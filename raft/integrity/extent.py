@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
@@ -30,10 +31,9 @@ from shardkv.raft.disk import Unreadable
 from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.messages import LOG_START, Index, Position
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 EXTENT_FILE = "newest-segment"
 MAGIC = b"SKVNEWST"

@@ -21,6 +21,7 @@ planner does that (`shardctrler/nodes/verdicts.py`).
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from random import Random
 from typing import Protocol
@@ -33,9 +34,8 @@ from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import NodeId
 from shardkv.raft.replica import Replica, ReplicaOptions, open_replica
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 class StateStore(Protocol):

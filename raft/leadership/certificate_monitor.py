@@ -11,15 +11,15 @@ take time. So a replica reports itself as closed to clients somewhat early, and 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from dataclasses import replace
 
 from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.node import Node
 from shardkv.wire.security.tls import POLL_SECONDS as RELOAD_SECONDS
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 async def monitor_certificate(node: Node, seconds_left: Callable[[], float]) -> None:

@@ -8,6 +8,7 @@ further attempts back off exponentially.
 from __future__ import annotations
 
 import asyncio
+import logging
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol import fitness
@@ -16,9 +17,8 @@ from shardkv.raft.protocol.progress import Mode
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.replica import Replica
 from shardkv.wire.util import backoff
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The leader checks the preferred replica this often.
 CHECK_SECONDS = 5.0

@@ -31,6 +31,7 @@ An incarnation of 0 disables these checks, as in tests of the core.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -49,9 +50,8 @@ from shardkv.raft.protocol.messages import (
     Term,
 )
 from shardkv.wire.status import DiskIdentities
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # Two reserved incarnations notify an abandoned replica. We address our reply to ABANDONED, and a replica that
 # receives such a reply is excluded. A message from a disk other than the abandoned one comes either from a

@@ -8,6 +8,7 @@ starts the leadership transfers (thesis §3.10) that a removal, a shutdown or an
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from contextlib import suppress
 from dataclasses import replace
@@ -19,9 +20,8 @@ from shardkv.raft.protocol.messages import NodeId
 from shardkv.raft.protocol.progress import Mode
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.replica import Replica
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 MAX_LEARNER_LAG_ENTRIES = 64  # A learner may become a voter when it lags by at most this many entries.
 # A learner may also become a voter when a catch-up round takes at most this long, about an election timeout.

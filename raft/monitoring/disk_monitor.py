@@ -9,9 +9,8 @@ from collections.abc import Awaitable, Callable
 from shardkv.raft.disk import Volume
 from shardkv.raft.protocol.space import Space, classify_space
 from shardkv.raft.replica import Replica
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # Free space is polled at an interval between these two. The more is free, the longer the interval.
 SPACE_POLL_SECONDS = 0.5

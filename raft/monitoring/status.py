@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import NO_NODE, Index, NodeId, Term
-from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Leader, followers_of
 from shardkv.raft.replica import Replica
 from shardkv.wire.status import CatchUp, Damage, GaveWay, LinkStatus, PaceStatus, ReplicaStatus
@@ -63,10 +62,6 @@ def raft_stats(replica: Replica) -> RaftStats:
     )
 
 
-# Scripts may still read these names from version 0.1.
-LEGACY_SPACE_NAMES = {Space.ENOUGH: "PLENTY", Space.LOW: "LOW", Space.FULL: "FULL"}
-
-
 def status(replica: Replica) -> ReplicaStatus:
     """Return what `admin status` shows for a replica of a group or of the controller."""
     core = replica.core
@@ -87,7 +82,6 @@ def status(replica: Replica) -> ReplicaStatus:
         log_bytes=core.log.size_bytes,
         wall_ms=replica.wall_ms(),
         space=replica.disk_space.level.name,
-        room=LEGACY_SPACE_NAMES[replica.disk_space.level],
         disk=replica.node.monitor.disk_status,
         state_bytes=replica.machine.size_bytes,
         backlog_bytes=replica.backlog.size_bytes,

@@ -11,6 +11,7 @@ reported, and none is proposed.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 
@@ -29,10 +30,9 @@ from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, ShardId, quote_key
 from shardkv.wire.status import BalancerChange, BalancerStatus
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 MAX_OPERATIONS_IN_STATUS = 20  # The status shows this many of the latest operations.
 HEAT_ROWS = 32  # The approximate maximum number of key ranges in the heat map.

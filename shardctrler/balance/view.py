@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
 
-from shardkv._former_paths import forward_former_paths
 from shardkv.shardctrler.balance.cooldowns import Cooldowns
 from shardkv.shardctrler.balance.decision import BalanceOperation, ClusterStatistics
 from shardkv.shardctrler.balance.disks import DiskUsage
@@ -377,6 +376,3 @@ def _mean_work(windows: Sequence[Window]) -> float:
 
 def describe_unsettled(gid: Gid) -> str:
     return f"waiting for {OPTIONS.decision_windows} load reports from group {gid} with no move, split or merge"
-
-
-forward_former_paths(__name__)

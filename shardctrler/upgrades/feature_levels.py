@@ -22,6 +22,7 @@ one is set without a poll.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 
 from shardkv.raft.errors import RaftError
@@ -32,10 +33,9 @@ from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.backoff import next_delay
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 STATUS_TIMEOUT_SECONDS = 2.0  # The timeout of a status call to a replica.
 MAX_BACKOFF_SECONDS = 5.0  # The maximum backoff between two polls of the replicas.

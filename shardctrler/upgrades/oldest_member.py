@@ -8,11 +8,11 @@ and reports the record in its status, from which the others copy it (`feature_le
 from __future__ import annotations
 
 import asyncio
+import logging
 
 from shardkv.raft.interfaces import Directory
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 FILE = "oldest-member"  # It has the level in decimal, and exists only if an older member has been seen.
 

@@ -7,6 +7,7 @@ can still check logins. A replica that has never had a copy accepts only process
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Collection
 
 from google.protobuf.message import DecodeError
@@ -20,9 +21,8 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
     DataIsLost,
 )
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The duration of one long poll for changed users.
 POLL_SECONDS = 20.0

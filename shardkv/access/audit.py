@@ -71,6 +71,7 @@ from __future__ import annotations
 
 import errno
 import json
+import logging
 import os
 import queue
 import sys
@@ -94,10 +95,9 @@ from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.wire.security.auth import Caller, Origin
 from shardkv.wire.util._streams import write_unbuffered
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.text import printable
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 AUDIT_FILE = "audit.log"
 MAX_FILE_BYTES = 8 << 20

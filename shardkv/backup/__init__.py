@@ -21,7 +21,3 @@ Within this package, a folder imports only those files, and the folders that are
     creation/           makes a backup, once or on a schedule
     restoring/          restores a cluster, or puts keys back
 """
-
-from shardkv._former_paths import forward_former_paths
-
-forward_former_paths(__name__)

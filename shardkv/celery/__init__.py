@@ -40,7 +40,6 @@ except ModuleNotFoundError as error:
     message = f"shardkv.celery needs the package {error.name}: {install_advice('celery')}"
     raise ModuleNotFoundError(message, name=error.name) from None
 
-from shardkv._former_paths import forward_former_paths
 from shardkv.celery.backend import Backend
 from shardkv.celery.errors import TaskBuried, TooLarge
 from shardkv.celery.masking import hide_namespaced_urls
@@ -55,4 +54,3 @@ TRANSPORT_ALIASES.setdefault("shardkv", "shardkv.celery:Transport")
 worker_init.connect(prepare_worker)
 worker_ready.connect(check_step)
 hide_namespaced_urls()
-forward_former_paths(__name__)

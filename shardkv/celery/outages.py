@@ -14,7 +14,6 @@ from math import inf
 from typing import TypeVar
 
 from shardkv import BeingRestored, Busy, DeadlineExceeded, OutOfSpace, Unavailable
-from shardkv._former_paths import forward_former_paths
 from shardkv.celery.internals import is_in_task, is_terminating
 from shardkv.celery.options import TUNING
 
@@ -43,6 +42,3 @@ def outlast_outage(call: Callable[[], T], max_retries: float = inf) -> T:
 def outlast_outage_in_task(call: Callable[[], T]) -> T:
     """Like `outlast_outage` while a worker runs a task on this thread. Elsewhere, call `call` once."""
     return outlast_outage(call) if is_in_task() else call()
-
-
-forward_former_paths(__name__)

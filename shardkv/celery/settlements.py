@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -11,9 +12,8 @@ from shardkv.celery.attempts import Attempts
 from shardkv.celery.options import BrokerOptions
 from shardkv.celery.start_records import StartRecord
 from shardkv.celery.store import Store
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 class Outcome(Enum):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from shardkv.cli.output import json_bytes, print_line
+from shardkv.cli.output import print_line
 from shardkv.shardctrler.shard_map import Change, Move, Split, quote_key
+from shardkv.wire.util.key_text import json_bytes
 
 # Longer lists of changes are truncated, except in JSON.
 MAX_LINES = 20

@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, TextIO
 
 import click
 
-from shardkv.wire.util.key_text import json_bytes as json_bytes  # Release 0.10 had it here.
-
 if TYPE_CHECKING:
     from rich.console import Console
 

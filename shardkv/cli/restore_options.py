@@ -15,7 +15,6 @@ from typing import TypeVar
 import click
 from click.core import ParameterSource
 
-from shardkv._former_paths import forward_former_paths
 from shardkv.backup.restoring._cut_window import IncompleteCut
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, TargetTime
 from shardkv.cli.common import NonEmptyPath
@@ -134,6 +133,3 @@ def point_json(point: RestorePoint) -> dict[str, object]:
         "cluster_label": point.cluster.label,
         "moment": format_time(point.time_ms),
     }
-
-
-forward_former_paths(__name__)

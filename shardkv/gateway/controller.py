@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from google.protobuf.unknown_fields import UnknownFieldSet
-
 from shardkv.gateway._issue_time import send_with_issue_time
 from shardkv.gateway.dispatch import FINAL_CODES, OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
@@ -25,11 +23,6 @@ from shardkv.wire.util.shield import shielded
 T = TypeVar("T")
 
 WAIT_MS = 60_000  # How long a split or merge waits for a migration. gRPC callers do not retry by themselves.
-TOKEN_HASH_FIELD = 6  # The number of the field `SetUser.token_hash` in version 0.1.
-NO_HASHES = (
-    "token_hash is not kept any more: `shardkv admin user token NAME` makes a token, or send a verifier "
-    "(wire/security/secrets.py)"
-)
 IN_CLEAR = (
     "without TLS, anyone on the network path could read the token's verifier: use TLS, or `shardkv admin "
     "user`, which encrypts it"
@@ -131,8 +124,6 @@ class ControllerService:
 
 def prepare_admin(request: pb.AdminRequest, encrypted: bool, time_remaining: float | None) -> float:
     """Check a request and complete it. Returns the timeout for forwarding it. Raises CallFailed."""
-    if any(field.field_number == TOKEN_HASH_FIELD for field in UnknownFieldSet(request.set_user)):
-        raise CallFailed(ErrorCode.INVALID, NO_HASHES)
     if (request.set_user.verifier or request.import_state or request.restore_accounts) and not encrypted:
         # Encrypting the verifiers would not help, because the admin's own token is in the call's metadata.
         raise CallFailed(ErrorCode.INVALID, IN_CLEAR)

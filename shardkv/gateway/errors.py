@@ -48,7 +48,6 @@ class ErrorCode(Enum):
     UNIMPLEMENTED = "unimplemented"
     REFUSED = "refused"
     INTERNAL = "internal"
-    LATE = NOT_REACHABLE  # Programs may use this released name.
 
 
 class Scope(Enum):

@@ -14,13 +14,13 @@ from typing import Any
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
-from shardkv import shardkv_pb2
+from shardkv import kv_pb2
 from shardkv.gateway.errors import CallFailed, ErrorCode, abort
 from shardkv.raft.replica import Replica
-from shardkv.shardctrler import shardctrler_pb2
+from shardkv.shardctrler import controller_pb2
 
-KV = shardkv_pb2.DESCRIPTOR.services_by_name["KV"].full_name
-CONTROLLER = shardctrler_pb2.DESCRIPTOR.services_by_name["Controller"].full_name
+KV = kv_pb2.DESCRIPTOR.services_by_name["KV"].full_name
+CONTROLLER = controller_pb2.DESCRIPTOR.services_by_name["Controller"].full_name
 
 
 class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]

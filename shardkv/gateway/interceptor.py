@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
@@ -28,9 +29,8 @@ from shardkv.wire.rpc.handshake import ORIGIN
 from shardkv.wire.rpc.listener import GrpcConnections
 from shardkv.wire.rpc.server_stream import OVER_QUOTA_SECONDS
 from shardkv.wire.security.auth import AssertedLogin, Caller, Origin
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 NO_SUCH_METHOD = "this process has no such method: groups serve `KV`, and controllers serve `Controller`"
 REPEATED_WRITE = (

@@ -10,6 +10,7 @@ The servers start lazily with the first connections, because gRPC's threads wake
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cached_property
@@ -20,9 +21,8 @@ import grpc.aio
 
 from shardkv.gateway.open_calls import LIMITS, OpenCalls
 from shardkv.wire.rpc.listener import GrpcConnections, PrivateSocket
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The size of the pool. More servers gain little: 8 and 32 cost the same CPU per call with 32 connections.
 MAX_SERVERS = 8

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+from shardkv import kv_pb2_grpc as pb_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as pb_grpc
 from shardkv.access.unary import has_identity
 from shardkv.client.change_history.pager import PastChange
 from shardkv.client.ranges.listing import ListPager

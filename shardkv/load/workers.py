@@ -132,12 +132,6 @@ async def find_lookalike(job: Job) -> bytes | None:
         return await driver.find_lookalike(clerk, job.workload)
 
 
-async def has_keys(job: Job) -> bool:
-    """Whether the first key of the job's workload exists. Raises ShardKVError."""
-    async with job.new_clerk() as clerk:
-        return await clerk.exists(job.workload.key_function()(0))
-
-
 async def delete_keys(job: Job) -> None:
     """Delete all keys that the job may have written. Raises ShardKVError."""
     async with job.new_clerk() as clerk:

@@ -229,7 +229,6 @@ class Workload:
     name: str = DEFAULT_RUN_NAME  # This name is part of every key.
     ttl: float | None = None  # The TTL in seconds of the keys that puts and counters write.
     is_kept: bool = False  # The user has chosen the name, so an application may use the same prefixes.
-    has_suffix: bool = True  # Keys without it may be an application's, so a run may only read them.
     prefix: bytes = b""  # All keys and all reads are below this prefix.
     insert_offset: int = 0  # Inserts skip this many numbers after those of the `keys`.
 
@@ -245,7 +244,7 @@ class Workload:
     @property
     def suffix(self) -> bytes:
         """What follows the shape in every key."""
-        if self.shape == SPREAD or not self.has_suffix:
+        if self.shape == SPREAD:
             return b""
         return b"/%s/shardkv-bench" % self.name.encode()
 

@@ -11,7 +11,3 @@ only those that are listed before it:
     diagnosing/     the problems of the whole cluster, and what to do about them
     exporting/      a process's own metrics, health checks and log
 """
-
-from shardkv._former_paths import forward_former_paths
-
-forward_former_paths(__name__)

@@ -7,6 +7,7 @@ contain keys. Prefixes and the names of queues and locks are keys too, so `db.na
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
@@ -25,9 +26,8 @@ from shardkv.client import AsyncLock, Lock, LockLost, Mirror, ShardKVError
 from shardkv.client.coordination.holders import Acquisition, Release
 from shardkv.client.endpoint import ClerkBase
 from shardkv.wire.util.address import split_address
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 Function = Callable[..., Any]
 

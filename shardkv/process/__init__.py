@@ -27,7 +27,3 @@ These files are shared by servers and by the code that starts them:
     secret_file.py      reads and writes the cluster's secrets
     certificates.py     the certificate authority
 """
-
-from shardkv._former_paths import forward_former_paths
-
-forward_former_paths(__name__)

@@ -366,12 +366,8 @@ class Cluster:
             if process.role == "controller" and not process.web:
                 process.web = next(unused)
 
-    def plan_redis(self, port: int) -> None:
-        """Add a Redis proxy at this port to the plan. Raises ClusterError if one is running at another port."""
-        self.plan_proxy(REDIS_PROXY, port)
-
     def plan_proxy(self, role: str, port: int) -> None:
-        """Like `plan_redis`, for the role "redis" or "http"."""
+        """Add a "redis" or "http" proxy at this port. Raises ClusterError if one is running at another port."""
         address = f"127.0.0.1:{port}"
         for proxy in [process for process in self.processes if process.role == role]:
             if proxy.address == address:
@@ -733,13 +729,8 @@ def find_restarted(cluster: Cluster) -> None:
             process.pid = found.pid
 
 
-def redis_proxy_urls(controllers: Iterable[str]) -> list[str]:
-    """The URLs of the Redis proxies on this machine that use these controllers, however they were started."""
-    return proxy_urls(REDIS_PROXY, controllers)
-
-
 def proxy_urls(role: str, controllers: Iterable[str]) -> list[str]:
-    """Like `redis_proxy_urls`, for the role "redis" or "http"."""
+    """The URLs of this machine's "redis" or "http" proxies for these controllers, whoever started them."""
     found = []
     for each in find_serve_processes():
         if each.arguments[each.arguments.index("serve") :][1:2] != (role,):

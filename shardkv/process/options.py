@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from shardkv.process.file_names import IDENTITY as IDENTITY
 from shardkv.process.file_names import LOG_FILE as LOG_FILE
 from shardkv.raft.replica import ReplicaOptions
 from shardkv.wire.kv.frames import Limits

@@ -8,6 +8,7 @@ therefore needs no leader and no particular group. If it has no login, its denia
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from math import inf
@@ -18,11 +19,10 @@ from shardkv.shardctrler.client import addresses_request
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.rpc.retries import CallResult, call_once
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 CALL_SECONDS = 3.0  # The time for one server's reply, including the handshake.
 HEDGE_SECONDS = 0.25  # After this time without a verdict, further servers are asked.

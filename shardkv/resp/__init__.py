@@ -26,8 +26,4 @@ Several commands may run together:
 `info.py` builds the reply to INFO.
 """
 
-from shardkv._former_paths import forward_former_paths
-
-forward_former_paths(__name__)
-
 PREFIX = "redis/"  # The default prefix of all keys. The number of the database follows it.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from itertools import count
 from weakref import WeakSet
@@ -19,9 +20,8 @@ from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
 from shardkv.wire.security.auth import Audit, Login
 from shardkv.wire.security.tls import TlsFiles
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The idle timeout is long, because clients keep unused connections, and treat it as an error if one is closed.
 IDLE_SECONDS = 7 * 86_400.0

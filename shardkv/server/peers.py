@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from random import Random
 
@@ -13,9 +14,8 @@ from shardkv.wire.rpc.attempts import is_absent
 from shardkv.wire.rpc.lookups import confirm_group, unanswered_lookup
 from shardkv.wire.rpc.retries import ReplicaCaller
 from shardkv.wire.util.address import LeaderTracker
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The stall timeout of one call to another group or to the controllers.
 CALL_SECONDS = 2.0

@@ -15,6 +15,7 @@ could be opened.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -28,10 +29,9 @@ from shardkv.state.digests import Digester, ShardRange, shard_ranges_of
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import View, ViewGone
 from shardkv.wire.kv import frames
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.time_slice import TimeSlice
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -41,10 +42,9 @@ from shardkv.wire.kv.transactions import (
     ResolveAction,
 )
 from shardkv.wire.status import ReplicaStatus, Undecided
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)

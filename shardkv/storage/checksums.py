@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import re
 import threading
@@ -36,11 +37,10 @@ from shardkv.storage.tables import Interrupted, Throttle, no_throttle
 from shardkv.wire.status import ScrubProgress
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import drop_cached_pages, sync_file
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 SUMS = "SUMS"
 MAGIC = b"SKVSUMS1"

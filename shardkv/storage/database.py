@@ -10,6 +10,7 @@ level, where a filter only saves one read for an absent key.
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,9 +28,8 @@ from rocksdict import (
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState
 from shardkv.wire.util.files import replace_durably
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # A table is compacted at once if 90% of this many consecutive keys are tombstones.
 TOMBSTONE_WINDOW_KEYS = 2000

@@ -11,6 +11,7 @@ So these functions check the iterator's status after each iteration. RocksDB's e
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import re
 import struct
@@ -39,10 +40,9 @@ from shardkv.storage.database import (
     rocks_options,
 )
 from shardkv.storage.engine import ViewGone
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.os_errors import ADVICE
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 APPLIED_KEY = b"a"  # This sorts below all keys of the state machine.
 APPLIED = struct.Struct("<QQ")

@@ -222,7 +222,6 @@ def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:
                 "term": status.term,
                 "behind": commit_index - status.applied_index,
                 "space": status.space,
-                "room": status.room,  # Scripts may still use this older name of `space`.
                 "read_only": status.read_only,
                 "free_bytes": status.free_bytes,
                 "watchers": status.watchers,

@@ -30,7 +30,6 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavail
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.assets import bundle
 from shardkv.web.document import encode_steps, filter_steps, page_steps, shard_rows
-from shardkv.web.document import page_json as page_json  # Release 0.9 had it here.
 from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded

@@ -82,9 +82,6 @@ OUTSIDE_LAYERS = {
     "shardkv/kombu_plugin.py",
     "shardkv/testing.py",
 }
-# This file belongs to no layer either. It imports nothing of ours, and any module may import it.
-FORMER_PATHS = "shardkv/_former_paths.py"
-LOGGER_NAMES = "wire/util/logger_names.py"
 # These parts of `shardkv` are clients themselves.
 CLIENTS = (
     "shardkv/admin/",
@@ -278,8 +275,8 @@ ALLOWED_IMPORTERS = {
 
 # These files must not even inherit private names: they use `client/internal.py`.
 USE_CLERK_INTERNALS = ("shardkv/gateway/", "shardkv/proxy/clerk.py", "shardkv/resp/clerk.py")
-# These files may import dynamically, because they load clients, commands or moved modules lazily.
-DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py", FORMER_PATHS}
+# These files may import dynamically, because they load clients or commands lazily.
+DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py"}
 # These files format errors for people, so they may use class names. Between processes, an error is a code.
 MAY_NAME_CLASSES = (
     "client/txn/functions.py",  # It finds the class in which a method was defined.
@@ -331,8 +328,6 @@ def imports_respect_layers(source: Source) -> Iterator[str]:
 
 def _layer_violations(source: Source, found: Import) -> Iterator[str]:
     file = found.file
-    if file == FORMER_PATHS:
-        return
     if PACKAGES.index(found.top) > PACKAGES.index(source.package):
         yield f"{source.package} must not import {file}"
     elif source.name.startswith("raft/protocol/"):
@@ -395,7 +390,7 @@ def celery_stays_apart(source: Source) -> Iterator[str]:
         elif found.top in PACKAGES and not is_celery:
             is_public = found.module == "shardkv" and found.name in ("", *shardkv.__all__)
             # These helpers are no parts of the clerk.
-            helpers = ("wire/util/extras.py", "wire/util/loggers.py", "wire/util/platform.py", FORMER_PATHS)
+            helpers = ("wire/util/extras.py", "wire/util/platform.py")
             if not is_public and found.file not in helpers:
                 yield f"{found.module}.{found.name} is not public: import the clerk's names from shardkv"
 
@@ -423,7 +418,7 @@ def commands_stay_apart(source: Source) -> Iterator[str]:
 def files_lie_in_known_folders(source: Source) -> Iterator[str]:
     if source.layer and source.layer not in LAYERS:
         yield "add the new folder to LAYERS in tests/check/layout.py, and to the packages in pyproject.toml"
-    if source.package == "shardkv" and not source.layer and source.name not in (*OUTSIDE_LAYERS, FORMER_PATHS):
+    if source.package == "shardkv" and not source.layer and source.name not in OUTSIDE_LAYERS:
         yield "move the file into one of the layers of shardkv/"
 
 
@@ -442,7 +437,7 @@ def pure_files_are_pure(source: Source) -> Iterator[str]:
         return
     for found in source.imports:
         if found.top in PACKAGES:
-            if not found.file.startswith("raft/protocol/") and found.file not in (*PURE, FORMER_PATHS):
+            if not found.file.startswith("raft/protocol/") and found.file not in PURE:
                 yield f"{found.file} is not pure"
         elif found.top not in PURE_MODULES and (found.top, found.name) != ("io", "BytesIO"):
             yield f"{found.module} is not pure"
@@ -472,8 +467,6 @@ def _is_set(node: ast.expr) -> bool:
 
 def calls_are_in_the_table(source: Source) -> Iterator[str]:
     """`wire/calls.py` lists every RPC with the permission that it needs. No code may send or serve another."""
-    if source.name in (FORMER_PATHS, LOGGER_NAMES):  # The names of modules look like the names of RPCs.
-        return
     for node in source.nodes:
         match node:
             case ast.Constant(value=str(name)) if re.fullmatch(r"(kv|ctl|shard|raft)\.[a-z_]+", name):
@@ -677,10 +670,12 @@ def server_files_stay_short(source: Source) -> Iterator[str]:
 
 
 def modules_ask_only_for_their_own_logger(source: Source) -> Iterator[str]:
+    if source.name == "wire/security/client_expiry.py":  # It says why.
+        return
     for node in source.tree.body:
         if isinstance(node, ast.Assign) and dotted(node.targets[0]) in ("log", "logger"):
-            if ast.unparse(node.value) not in ("logger_of(__name__)", "logging.getLogger(__name__)"):
-                yield f"use `logger_of(__name__)`, and put other names into {LOGGER_NAMES}"
+            if ast.unparse(node.value) != "logging.getLogger(__name__)":
+                yield "use `logging.getLogger(__name__)`"
 
 
 def every_file_has_a_docstring(source: Source) -> Iterator[str]:

@@ -16,7 +16,7 @@ from shardkv.process.local_cluster import (
     Cluster,
     find_restarted,
     find_serve_processes,
-    redis_proxy_urls,
+    proxy_urls,
     sync_members,
 )
 from shardkv.shardctrler.shard_map import Config
@@ -72,7 +72,7 @@ def test_a_replaced_process_is_retired_and_the_new_one_is_started_with_its_own_o
 def test_redis_proxies_of_a_cluster_are_found_however_they_were_started(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    cluster.plan_redis(6380)
+    cluster.plan_proxy("redis", 6380)
     cluster.directory = tmp_path / "data"
     cluster.directory.mkdir()
     cluster.save()
@@ -82,7 +82,7 @@ def test_redis_proxies_of_a_cluster_are_found_however_they_were_started(
     a_process(proc, 83, tmp_path, "serve", "redis", "--port=6390", "--tls-cert", "c.pem")
     a_process(proc, 84, Path("/"), "serve", "redis", "--controllers", "b:1")
     a_process(proc, 85, Path("/"), "serve", "redis")
-    assert redis_proxy_urls([controller]) == [
+    assert proxy_urls("redis", [controller]) == [
         "redis://127.0.0.1:6380/0",
         "redis://[::1]:6379/0",
         "rediss://127.0.0.1:6390/0",

@@ -20,7 +20,7 @@ from shardkv.shardctrler.shard_map import Config
 @pytest.fixture
 def steps():
     names = ("run", "run_at_multiple", "delete_keys", "_restore_map", "_query_map", "_print_results")
-    names += ("find_lookalike", "has_keys")
+    names += ("find_lookalike",)
     with mock.patch.multiple(bench, autospec=True, **dict.fromkeys(names, mock.DEFAULT)) as doubles:
         steps = SimpleNamespace(**doubles)
         steps._query_map.return_value = Config()
@@ -299,27 +299,3 @@ def test_a_lookalike_stops_only_a_run_that_could_overwrite_its_table(steps, opti
     result = run_bench(*options.split())
     assert (result.exit_code, steps.run.called) == (int(is_refused), not is_refused)
     assert ("eu/orders/000000000001" in result.stderr) is is_refused
-
-
-@pytest.mark.parametrize(
-    ("options", "stored", "first_key"),
-    [
-        ("--keep a --workload get --no-load", [b"0"], b"0"),
-        ("--keep a --workload get --no-load", [b"0", b"0/a/shardkv-bench"], b"0/a/shardkv-bench"),
-        ("--keep a --workload get --no-load", [], b"0/a/shardkv-bench"),
-        ("--keep a --workload get", [b"0"], b"0/a/shardkv-bench"),
-        ("--keep a --workload b --no-load", [b"0"], b"0/a/shardkv-bench"),
-    ],
-)
-def test_only_a_run_that_writes_nothing_uses_the_keys_of_an_earlier_release(steps, options, stored, first_key):
-    steps.has_keys.side_effect = lambda job: job.workload.key_function()(0) in stored
-    result = run_bench("--key-shape", "decimal", *options.split())
-    job, *_ = steps.run.call_args.args
-    assert job.workload.key_function()(0) == first_key and not steps.delete_keys.called
-    assert ("keys without a name" in result.stderr) == (first_key == b"0")
-
-
-@pytest.mark.parametrize(("shape", "has_other_keys"), [("spread", False), ("decimal", True)])
-def test_earlier_keys_are_looked_up_only_if_their_shape_differs(steps, shape, has_other_keys):
-    result = run_bench("--key-shape", shape, "--keep", "a", "--workload", "get", "--no-load")
-    assert result.exit_code == 0 and steps.has_keys.called == has_other_keys

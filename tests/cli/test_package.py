@@ -16,7 +16,6 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from bench.isolation import proxies_for_downloads
-from shardkv._former_paths import MOVED
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util.extras import install_advice
@@ -135,16 +134,6 @@ def test_a_wheel_holds_one_name_and_no_tests(wheel: Path) -> None:
     }
     assert {f"shardkv/{name}" for name in needed} <= set(names)
     assert not [name for name in names if {"tests", "bench", "proto"} & set(name.split("/"))]
-
-
-def test_a_wheel_has_stubs_for_the_former_paths_of_the_client_and_of_wire_only(wheel: Path) -> None:
-    archive = zipfile.ZipFile(wheel)
-    for former, present in MOVED.items():
-        stub = f"shardkv/{former.replace('.', '/')}.pyi"
-        if former.split(".")[0] in ("client", "wire"):
-            assert f"from shardkv.{present} import *" in archive.read(stub).decode().splitlines()
-        else:
-            assert stub not in archive.namelist()
 
 
 def checksums(wheel: Path) -> dict[str, int]:

@@ -11,7 +11,7 @@ import pytest
 from bench.live import LiveCluster, attempt
 from shardkv import JSON, ChangesLost
 from shardkv import shardkv_pb2 as pb
-from shardkv.shardkv_pb2_grpc import KVStub
+from shardkv.kv_pb2_grpc import KVStub
 
 pytestmark = pytest.mark.processes
 

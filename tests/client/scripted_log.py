@@ -5,9 +5,8 @@ from __future__ import annotations
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.change_history.pager import LAST_ENTRY
 from shardkv.wire.calls import Code, ok_reply, reject
-from shardkv.wire.kv.history import HistoryPage, HistoryRequest
+from shardkv.wire.kv.history import LAST_ENTRY, HistoryPage, HistoryRequest
 from tests.client.one_group import OneGroup
 
 

@@ -17,7 +17,7 @@ from shardkv.client.errors import (
 )
 from shardkv.client.limits import limits_for_tasks
 from shardkv.client.runtime import forks
-from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES, AtomicBuilder, add_write, check_body
+from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES, AtomicBuilder, check_body
 from shardkv.client.txn.buffer import put_keeping_ttl
 from shardkv.client.txn.idempotent import transact
 from shardkv.client.txn.interruptions import WaitGuard
@@ -100,7 +100,7 @@ async def test_a_builder_is_empty_until_it_has_an_expectation_or_a_write(group, 
     assert not clerk.atomic().expect_absent("k").is_empty
     builder = clerk.atomic()
     assert builder.is_empty
-    add_write(builder, PUT, b"1", b"k")
+    builder.put("k", "1")
     assert not builder.is_empty
     assert await builder.commit()
     assert group.value(b"k") == b"1"

@@ -14,10 +14,10 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv import shardkv_pb2 as pb
+from shardkv.kv_pb2_grpc import KVStub
 from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.shardctrler_pb2_grpc import ControllerStub
-from shardkv.shardkv_pb2_grpc import KVStub
+from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 from shardkv.wire.calls import ASSERTION_REJECTED, Code, parse_reply
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import ClientHandshake

@@ -15,9 +15,9 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from bench.live import LiveCluster
 from shardkv import shardkv_pb2 as pb
+from shardkv.kv_pb2_grpc import KVStub
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.shardctrler_pb2_grpc import ControllerStub
-from shardkv.shardkv_pb2_grpc import KVStub
+from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 
 pytestmark = pytest.mark.processes
 

@@ -17,8 +17,8 @@ import grpc
 import pytest
 
 from bench.live import SHARDKV, LiveCluster, attempt, free_port_base
+from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.access.authorizer import AccessControl
 from shardkv.client import Login, ShardClerk, Tls
 from shardkv.client.core import ClerkCore

@@ -21,8 +21,8 @@ import pytest
 
 from bench.acceptance import kill, load
 from bench.live import SHARDKV, Appenders, LiveCluster, attempt, free_port_base
+from shardkv import kv_pb2_grpc as pb_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as pb_grpc
 from shardkv.client import (
     AsyncShardClerk,
     ClerkClosed,

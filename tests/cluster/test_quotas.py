@@ -16,8 +16,8 @@ import grpc
 import pytest
 
 from bench.live import LiveCluster, attempt
+from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.client import AsyncShardClerk, Busy, DeadlineExceeded, Login, ShardClerk
 from shardkv.wire.calls import retry_after
 

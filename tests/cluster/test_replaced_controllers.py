@@ -14,8 +14,8 @@ import grpc
 import pytest
 
 from bench.live import SHARDKV, LiveCluster, attempt, free_port_base
+from shardkv import kv_pb2_grpc as pb_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as pb_grpc
 from shardkv.client import PermissionDenied, ShardClerk
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.address import split_address

@@ -9,8 +9,8 @@ import grpc
 import pytest
 
 from bench.live import LiveCluster
+from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.client import Login, ShardClerk
 
 pytestmark = pytest.mark.processes

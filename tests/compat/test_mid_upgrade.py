@@ -8,8 +8,8 @@ import grpc
 import pytest
 
 from bench.live import LiveCluster, attempt
+from shardkv import kv_pb2_grpc as pb_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as pb_grpc
 from shardkv.wire.upgrades import with_upgrade_hint
 from tests.compat.feature_levels import upgrade
 from tests.compat.releases import code_of

@@ -257,8 +257,7 @@ def _import_everything() -> None:
 
     for found in pkgutil.walk_packages(shardkv.cli.__path__, "shardkv.cli."):
         importlib.import_module(found.name)
-    # A nursery may run an earlier release, so this names the server's module by its former path.
-    for name in ("shardkv.process.run", "rocksdict", "uvloop", "obstore", "obstore.store"):
+    for name in ("shardkv.process.serving.run", "rocksdict", "uvloop", "obstore", "obstore.store"):
         importlib.import_module(name)
     for name in ("x509", "hazmat.primitives.ciphers.aead", "hazmat.primitives.kdf.hkdf"):
         importlib.import_module(f"cryptography.{name}")  # Every server imports these when it first needs them.

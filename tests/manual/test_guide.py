@@ -21,7 +21,7 @@ import grpc
 import pytest
 from google.protobuf import json_format, message_factory
 
-from shardkv import ClerkClosed, ShardClerk, shardkv_pb2, shardkv_pb2_grpc
+from shardkv import ClerkClosed, ShardClerk, kv_pb2, kv_pb2_grpc
 from shardkv.testing import ThrowawayCluster
 from tests.helpers.redis_proxy import redis_proxy
 from tests.helpers.waiting import until
@@ -151,9 +151,9 @@ def test_a_wrong_comment_is_noticed(comment: str) -> None:
 def test_the_grpc_calls_return_what_the_docs_show(shardkv_cluster: ThrowawayCluster) -> None:
     calls = GRPCURL.findall((DOCS / "grpc.md").read_text())
     assert len(calls) == 2
-    methods = shardkv_pb2.DESCRIPTOR.services_by_name["KV"].methods_by_name
+    methods = kv_pb2.DESCRIPTOR.services_by_name["KV"].methods_by_name
     with grpc.insecure_channel(shardkv_cluster.cluster().addresses("group", 1)[0]) as channel:
-        stub = shardkv_pb2_grpc.KVStub(channel)
+        stub = kv_pb2_grpc.KVStub(channel)
         for sent, method, shown in calls:
             request = json_format.Parse(sent, message_factory.GetMessageClass(methods[method].input_type)())
             assert json_format.MessageToDict(getattr(stub, method)(request)) == json.loads(shown)

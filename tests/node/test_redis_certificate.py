@@ -13,9 +13,9 @@ import pytest
 import redis
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.kv_pb2_grpc import KVStub
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.shardctrler_pb2_grpc import ControllerStub
-from shardkv.shardkv_pb2_grpc import KVStub
+from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 from shardkv.testing import SHARDKV
 from tests.node.command_line import run
 from tests.node.loopback_nodes import HOSTS, Nodes

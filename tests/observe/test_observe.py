@@ -24,8 +24,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from rich.console import Console
 
 from bench.live import SHARDKV, LiveCluster, free_port_base, in_background
+from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.cli.commands.top import Screen
 from shardkv.client import ShardClerk
 from shardkv.observe.collecting.group_load import Load, LoadTracker

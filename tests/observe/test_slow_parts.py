@@ -15,7 +15,7 @@ from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.observe.symptoms.slow_parts import SLOW_KINDS, slow_notes, slow_problems
 from shardkv.raft.protocol.waits import RoundTrips, Wait
 from shardkv.shardctrler.shard_map import Config
-from shardkv.web.server import page_json
+from shardkv.web.document import page_json
 from tests.observe.statuses import parsed
 from tests.sim.world import in_world
 

@@ -37,8 +37,9 @@ from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.web import server
 from shardkv.web.assets import bundle
+from shardkv.web.document import page_json
 from shardkv.web.history import Point
-from shardkv.web.server import MAX_CONNECTIONS, heat_routes, page_json
+from shardkv.web.server import MAX_CONNECTIONS, heat_routes
 from shardkv.wire.status import NodeReport
 from tests.observe.large_cluster import LargeCluster
 from tests.observe.statuses import overview_of, parsed

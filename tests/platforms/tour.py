@@ -56,7 +56,7 @@ def use_data_commands() -> None:
 def use_cluster() -> None:
     import grpc
 
-    from shardkv import shardkv_pb2, shardkv_pb2_grpc
+    from shardkv import kv_pb2_grpc, shardkv_pb2
     from shardkv.testing import ThrowawayCluster
 
     with ThrowawayCluster(ephemeral=False) as cluster:
@@ -65,7 +65,7 @@ def use_cluster() -> None:
         processes = cluster.cluster().processes
         assert all(process.running for process in processes)
         with grpc.insecure_channel(processes[-1].address) as channel:
-            stub = shardkv_pb2_grpc.KVStub(channel)
+            stub = kv_pb2_grpc.KVStub(channel)
             assert stub.Get(shardkv_pb2.GetRequest(key=b"tour/a"), timeout=30).value == b"1"
         command("down", "--data", str(cluster.directory))
         assert not any(process.running or process.listens for process in processes)

@@ -352,7 +352,7 @@ async def test_a_leader_makes_the_change_itself_if_no_voter_stays():
 
 @in_virtual_time
 async def test_a_stopping_leader_chooses_the_first_voter_that_replies_and_keeps_that_choice(caplog):
-    caplog.set_level(logging.INFO, "shardkv.raft.reconfigure")
+    caplog.set_level(logging.INFO, "shardkv.raft.membership.reconfigure")
     leader = ScriptedLeader()
     leader.commit(follower=2)
     leader.begin_quorum_interval()
@@ -372,7 +372,7 @@ async def test_a_stopping_leader_chooses_the_first_voter_that_replies_and_keeps_
 async def test_a_stopping_leader_waits_until_the_timeout_only_if_another_could_lead(
     membership, seconds, caplog
 ):
-    caplog.set_level(logging.INFO, "shardkv.raft.reconfigure")
+    caplog.set_level(logging.INFO, "shardkv.raft.membership.reconfigure")
     await transfer_before_stop(ScriptedLeader(membership), 5)
     assert asyncio.get_running_loop().time() == seconds
     assert caplog.messages == ["replica 1 stops without a successor for its leadership"]
@@ -380,7 +380,7 @@ async def test_a_stopping_leader_waits_until_the_timeout_only_if_another_could_l
 
 @in_virtual_time
 async def test_a_follower_has_no_leadership_to_transfer(caplog):
-    caplog.set_level(logging.INFO, "shardkv.raft.reconfigure")
+    caplog.set_level(logging.INFO, "shardkv.raft.membership.reconfigure")
     follower = ScriptedLeader()
     follower.lose_to(2)
     with pytest.raises(NotLeader, match="try replica 2"):

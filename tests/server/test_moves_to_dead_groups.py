@@ -10,8 +10,8 @@ import grpc
 import pytest
 
 from bench.live import LiveCluster, attempt, free_port_base
+from shardkv.shardctrler import controller_pb2_grpc as ctl_grpc
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from tests.check.procedures import Procedure
 from tests.helpers.waiting import until
 

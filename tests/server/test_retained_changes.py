@@ -7,7 +7,7 @@ import pickle
 
 import pytest
 
-from shardkv import Change, ChangesLost
+from shardkv import ChangesLost
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import change_log
@@ -104,9 +104,6 @@ async def test_every_kind_of_write_has_its_version_and_previous_value(world: Wor
     ]
     copy = pickle.loads(pickle.dumps(events[0]))
     assert (copy, copy.version, copy.previous) == (events[0], events[0].version, b"old")
-    released = Change.__new__(Change)
-    released.__setstate__(events[0].__getstate__()[:5])
-    assert (released, released.version, released.is_previous_known) == (events[0], None, False)
 
 
 @pytest.mark.costly

@@ -17,7 +17,6 @@ from shardkv.client import ShardClerk
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
 from shardkv.raft.monitoring.disk_monitor import MAX_SPACE_POLL_SECONDS
 from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space, spare_bytes
-from shardkv.wire.status import ReplicaStatus
 from tests.check.procedures import Procedure
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
@@ -38,14 +37,6 @@ def test_a_disk_at_the_bound_does_not_flap() -> None:
 
 def test_a_node_has_no_space_to_spare_while_its_replicas_may_be_low() -> None:
     assert [spare_bytes(free, 1000) for free in (0, 999, 1099, 1100)] == [0, 0, 0, 100]
-
-
-@pytest.mark.parametrize(
-    ("status", "space"),
-    [({"space": "LOW"}, "LOW"), ({"room": "PLENTY"}, "ENOUGH"), ({"room": "FULL"}, "FULL"), ({}, "ENOUGH")],
-)
-def test_disk_space_is_read_from_the_status_of_an_older_version(status: dict[str, str], space: str) -> None:
-    assert ReplicaStatus.parse(status).space == space
 
 
 @pytest.mark.costly

@@ -22,7 +22,8 @@ from unittest.mock import Mock
 from shardkv.client import AsyncShardClerk
 from shardkv.process.directory.identity import Identity, claim_directory
 from shardkv.process.exit_report import ExitReason, as_corruption
-from shardkv.process.options import IDENTITY, ProcessOptions
+from shardkv.process.file_names import IDENTITY
+from shardkv.process.options import ProcessOptions
 from shardkv.process.serving import wiring
 from shardkv.process.serving.user_sources import GroupUsers
 from shardkv.process.serving.wiring import (

@@ -15,8 +15,8 @@ from shardkv.process.secret_file import read_secrets
 from shardkv.process.serving.run import _raft_message_sealing
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, Envelope
 from shardkv.raft.transport import TcpTransport
+from shardkv.shardctrler import controller_pb2_grpc as pb_grpc
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler import shardctrler_pb2_grpc as pb_grpc
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import BadQuery
 from shardkv.wire.calls import Code, parse_reply

@@ -92,18 +92,6 @@ def test_the_position_of_a_log_is_the_most_exact_one_that_its_release_reports(re
 
 
 @pytest.mark.parametrize(
-    ("reply", "space"),
-    [({}, "ENOUGH"), ({"room": "PLENTY"}, "ENOUGH"), ({"room": "LOW"}, "LOW"), ({"space": "FULL"}, "FULL")],
-)
-def test_the_space_of_an_older_release_is_read_from_its_former_key(reply, space):
-    assert ReplicaStatus.parse(reply).space == space
-
-
-def test_the_class_shows_the_default_of_space_like_any_other():
-    assert (ReplicaStatus.space, ReplicaStatus.disk) == ("ENOUGH", "ok")
-
-
-@pytest.mark.parametrize(
     ("reply", "is_partial"),
     [
         ({"state": "SERVING", "bytes": 0}, False),

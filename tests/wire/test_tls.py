@@ -14,8 +14,8 @@ import grpc
 import pytest
 
 from bench.live import SHARDKV, LiveCluster, free_port_base
+from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.client import BadCertificate, ShardClerk, Tls, Unavailable
 from tests.helpers.refusals import assert_refused
 from tests.wire.certificates import certify, flags

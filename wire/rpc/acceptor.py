@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import logging
 import socket
 import ssl
 import time
@@ -39,11 +40,10 @@ from shardkv.wire.security.rejected_certificates import PresentedCertificate
 from shardkv.wire.security.tls import REVOKED
 from shardkv.wire.status import Connections
 from shardkv.wire.util.limits import TokenBucket
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.ready_probe import is_same_machine
 from shardkv.wire.util.tasks import cancel
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 # ---- One connection

@@ -22,7 +22,6 @@ from collections.abc import Collection
 from math import inf
 
 from shardkv.wire.calls import Dialer, Unreachable
-from shardkv.wire.rpc._optional_members import ObservingDialer as ObservingDialer
 from shardkv.wire.rpc._optional_members import is_connected as is_connected
 from shardkv.wire.rpc._optional_members import rtt_lookup_of
 from shardkv.wire.rpc._optional_members import seconds_since_transfer as seconds_since_transfer

@@ -12,6 +12,7 @@ not survive `fork()`.
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -32,9 +33,7 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.rpc import abandoned_replicas
 from shardkv.wire.rpc._message_size import reject_large_request
-from shardkv.wire.rpc._optional_members import CallbackDialer as CallbackDialer
 from shardkv.wire.rpc._optional_members import RttLookup as RttLookup
-from shardkv.wire.rpc._optional_members import WithdrawingDialer as WithdrawingDialer
 from shardkv.wire.rpc._optional_members import adopt_founding_of as adopt_founding_of
 from shardkv.wire.rpc._optional_members import rtt_lookup_of as rtt_lookup_of
 from shardkv.wire.rpc._optional_members import start_bulk_call_of as start_bulk_call_of
@@ -65,10 +64,9 @@ from shardkv.wire.security.client_contexts import RefreshingContexts
 from shardkv.wire.security.tls import Tls, TlsFiles, abort_when_revoked, client_context_factory
 from shardkv.wire.util import backoff
 from shardkv.wire.util.address import host_of, split_address
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # Before the first connection, a distant peer cannot be distinguished from lost packets. So one attempt
 # continues for `LONG_DIAL_SECONDS`, which is as long as a server waits for the login. Meanwhile, calls fail

@@ -10,6 +10,7 @@ A readiness probe sends "READY?" (`ready_connection.py`), and a liveness probe "
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import secrets
 import shutil
@@ -43,10 +44,9 @@ from shardkv.wire.rpc.server_stream import ServerMessageHandler, ServerStream
 from shardkv.wire.rpc.stream import MAGIC, hello_size
 from shardkv.wire.security.auth import Audit, Authorizer, AuthState, certificate_id, common_name, serial_number
 from shardkv.wire.util import ready_probe
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.platform import name_unix_socket, unix_peer_name
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The bytes that a gRPC connection may send before its first authorized call.
 MAX_UNAUTHENTICATED_BYTES = 64 << 10

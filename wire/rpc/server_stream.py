@@ -9,6 +9,7 @@ TCP flow control slows the client down.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -51,10 +52,9 @@ from shardkv.wire.security.auth import (
     recheck_permissions,
     serial_number,
 )
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The limit for replies that an unauthenticated client has not read yet.
 MAX_UNAUTHENTICATED_QUEUED_BYTES = 64 << 10

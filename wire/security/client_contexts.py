@@ -10,6 +10,7 @@ files in use pass (`Assurance`).
 
 from __future__ import annotations
 
+import logging
 import ssl
 import time
 from collections.abc import Callable
@@ -23,9 +24,8 @@ from shardkv.wire.security.client_expiry import ExpiryWarner
 from shardkv.wire.security.fork_safety import guard_handshakes
 from shardkv.wire.security.reloading import Reloader, Snapshot
 from shardkv.wire.security.tls_contexts import BadCertificate, Tls, with_absolute_paths
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ A client looks at its files before each dial. A busy one may never dial again, s
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -20,9 +21,9 @@ from shardkv.wire.security.renewal_advice import (
 )
 from shardkv.wire.security.validity import Validity, validities_in
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+# The command line silences the loggers below `shardkv.wire`, but must show this module's warning.
+log = logging.getLogger("shardkv.client.certificate")
 
 # The timer outlives a closed client, and stands still while the machine is suspended. So it is never long.
 MAX_TIMER_SECONDS = 60.0

@@ -18,6 +18,7 @@ recorded the rotation and later learns the old secret cannot decrypt the new one
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets as random_bytes
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import IntEnum
@@ -28,12 +29,11 @@ from shardkv.wire.calls import Code, Dialer, ok_reply, reject
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets
-from shardkv.wire.util.loggers import logger_of
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 METHOD = "node.secret"  # An empty request to this method returns the process's public key.
 # The length of an X25519 public key.

@@ -11,6 +11,7 @@ handshake itself, so it covers both directions and every protocol, before any lo
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -40,14 +41,13 @@ from shardkv.wire.security.tls_contexts import certificate_hash as certificate_h
 from shardkv.wire.security.tls_contexts import summarize as summarize
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.loggers import logger_of
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate, CertificateRevocationList
 
     from shardkv.wire.status import Certificates, Expiry
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 REVOKED = "its certificate is revoked"
 # The interval between two checks for changed files.

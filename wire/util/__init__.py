@@ -12,18 +12,13 @@ Begin with `steps.py`, because the servers' long computations build on it.
                      `scratch.py` makes directories that do not pile up after crashes. `os_errors.py` turns an
                      `OSError` into advice.
     Encodings        `document.py` has typed JSON objects, and `bounded_json.py` parses untrusted JSON.
-                     `proto_fields.py` joins and divides encoded protobuf messages. `descriptors.py` presents
-                     two .proto files as one.
+                     `proto_fields.py` joins and divides encoded protobuf messages.
     Text             `text.py` formats messages, `key_text.py` writes keys as arguments, `address.py` validates
                      addresses, and `extras.py` says how to install an optional dependency.
                      `host_header.py` checks the host name of an HTTP request.
-    Logging          `log_throttle.py` limits repeated lines, and `loggers.py` keeps the former logger
-                     names of `logger_names.py`. `_streams.py` writes to a stream that nobody may read.
+    Logging          `log_throttle.py` limits repeated lines. `_streams.py` writes to a stream that nobody
+                     may read.
     The system       `platform.py` has the calls that differ between systems, and `fork_guard.py` keeps `fork()`
                      out of native locks. `ready_probe.py` is the format of readiness probes.
     Objects          `immutable.py` makes cheap value classes.
 """
-
-from shardkv._former_paths import forward_former_paths
-
-forward_former_paths(__name__)

@@ -11,6 +11,7 @@ So the window never ends at a time at which a shard was with a group that the ar
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
@@ -24,9 +25,8 @@ from shardkv.backup.stores.clusters import groups_of, had_left_before
 from shardkv.backup.stores.read_ahead import read_ahead
 from shardkv.backup.stores.store import Store
 from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 class Admission:

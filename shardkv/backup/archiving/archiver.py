@@ -16,6 +16,7 @@ Matching Property, section 5.3).
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -59,11 +60,10 @@ from shardkv.backup.stores.store import Store
 from shardkv.raft.protocol.messages import Index, Term
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Dialer
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import format_time
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # This many groups may copy a segment or write a watermark at a time, which bounds the memory and the requests
 # to the store. At 100 ms per request, a round of 150 groups then takes 2 s.

@@ -27,7 +27,6 @@ from shardkv.backup.complete_map import check_complete_map, query_complete_map
 from shardkv.backup.creation.backup_point import Cut, NoCut, choose_cut
 from shardkv.backup.creation.chunk_writer import ChunkWriter
 from shardkv.backup.creation.confirmation import Confirmation, SourceDiffers, describe_unconfirmed
-from shardkv.backup.creation.confirmation import confirm as confirm  # Release 0.9 had it here.
 from shardkv.backup.creation.copy_set import CopySet, group_name
 from shardkv.backup.creation.group_copy import CopyContext, GroupCopy
 from shardkv.backup.history.archive import ArchivedGroup

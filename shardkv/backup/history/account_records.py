@@ -17,6 +17,7 @@ apart clusters with the same name (`stores/clusters.py`). `restoring/restored_ac
 from __future__ import annotations
 
 import asyncio
+import logging
 import struct
 import time
 from collections.abc import Callable, Iterable
@@ -39,9 +40,8 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient,
 from shardkv.shardctrler.machine import EXPORT_FORMAT
 from shardkv.wire.calls import Dialer
 from shardkv.wire.security.auth import Login, Operator
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 FORMAT = 1
 HEADER = struct.Struct(">BQ")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import click
 
-from shardkv._former_paths import forward_former_paths
 from shardkv.cli.common import LazyGroup
 
 # The lazily loaded subcommands, as "module:attribute", so that `admin join` does not import them all.
@@ -51,6 +50,3 @@ def admin() -> None:
       shardkv admin query
       shardkv admin move 3 2 --wait
     """
-
-
-forward_former_paths(__name__)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
@@ -26,11 +27,10 @@ from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import BackupStatus, ReplicaStatus
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import MAX_TIME_MS
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 KINDS = ("backup", "archive")
 FIELDS = ("saved", *(kind + suffix for kind in KINDS for suffix in ("", "_age", "_period", "_period_age")))

@@ -16,6 +16,7 @@ docs/metrics-reference.md is generated from this file, so each name, help text a
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections import Counter as Tally
 from collections import defaultdict
@@ -31,7 +32,6 @@ from prometheus_client.gc_collector import GCCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from shardkv._former_paths import forward_former_paths
 from shardkv.observe.collecting.backup_times import BackupTimes
 from shardkv.observe.diagnosing.node_summary import STATES, node_problems, node_rows, placement_problems
 from shardkv.observe.exporting.http import http_response
@@ -56,7 +56,6 @@ from shardkv.wire.calls import BUCKETS
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import ParticipantStatus
 from shardkv.wire.status import Connections, PaceStatus
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.shield import shielded
 
 # A scrape fails if the event loop does not gather the values within this time.
@@ -613,7 +612,7 @@ def problem_metrics(health: Mapping[str, Any]) -> Iterator[Metric]:
 # ---- The HTTP server
 
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 class MetricsServer:
@@ -641,6 +640,3 @@ class MetricsServer:
                 log.warning("cannot gather the metrics: %s", error)
                 return http_response("503 Service Unavailable", b"", "text/plain")
         return http_response("200 OK", body, kind)
-
-
-forward_former_paths(__name__)

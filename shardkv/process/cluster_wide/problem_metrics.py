@@ -8,6 +8,7 @@ while it is scraped.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
@@ -19,10 +20,9 @@ from shardkv.observe.diagnosing.verdict import health_steps
 from shardkv.observe.exporting.metrics import problem_metrics
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.steps import run_in_steps
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 MIN_INTERVAL_SECONDS = 3.0
 # A diagnosis costs the leader about half a millisecond for each replica. This bounds it to 5% of a core.

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from collections.abc import Sequence
 
 from shardkv.raft.integrity.checked_file import pack_file, unpack_file
@@ -23,9 +24,8 @@ from shardkv.raft.replica import Replica, all_addresses, voters
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.bounded_json import parse_json
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 FILE = "controllers"
 MAGIC = b"SKVCTRLS"

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import errno
 import json
+import logging
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -38,10 +39,9 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.bounded_json import parse_json
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.os_errors import BAD_PATH_ERRNOS, describe_os_error
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The format of the data directory. Format 3 added incarnations of groups, 4 incarnations of disks, and 5
 # restore locks and the copying of session entries.

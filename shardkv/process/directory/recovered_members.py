@@ -11,6 +11,7 @@ The file is written after the log, so it may lag, but never names a replica that
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 
 from shardkv.process.file_names import ABANDONED, RECOVERED_MEMBERS, REINSTATED
@@ -18,9 +19,8 @@ from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.replica import Replica
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 MAGIC = b"SKVRECOV"
 VERSION = 1

@@ -7,13 +7,13 @@ startup.
 from __future__ import annotations
 
 import ctypes
+import logging
 import resource
 from typing import NamedTuple
 
 from shardkv.process.directory.identity import CannotStart
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # A group replica peaks at about 500 MiB under sustained large writes, and a controller at about 150 MiB.
 RECOMMENDED_GROUP_MIB = 768

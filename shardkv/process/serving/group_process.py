@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from shardkv import shardkv_pb2_grpc as kv_grpc
+from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv.gateway.clerks import BorrowedDialer, Gateway
 from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.controller_proxy import ControllerProxy

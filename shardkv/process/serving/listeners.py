@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
@@ -37,9 +38,8 @@ from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.util.address import host_of, split_address
 from shardkv.wire.util.extras import install_advice
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 USERS_POLL_SECONDS = 0.5  # The interval of polling whether the users are known yet.
 HEAT_SECONDS = 2.0  # The timeout for getting the heat map that the web page shows.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import random
 import signal
@@ -21,7 +22,7 @@ from random import Random
 
 import uvloop
 
-from shardkv import shardkv_pb2 as kv_pb
+from shardkv import kv_pb2 as kv_pb
 from shardkv.observe.exporting.log_output import configure
 from shardkv.observe.exporting.metrics import Metrics, replica_metrics
 from shardkv.process.directory.identity import CannotStart, Identity, claim_directory, learn_cluster, open_data
@@ -52,7 +53,7 @@ from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
 from shardkv.raft.replica import Replica, record_log_extent, wall_ms
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport
-from shardkv.shardctrler import shardctrler_pb2 as ctl_pb
+from shardkv.shardctrler import controller_pb2 as ctl_pb
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.database import RocksOptions
@@ -67,13 +68,12 @@ from shardkv.wire.security.sealing import Sealing, seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.util.address import split_address
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.scratch import remove_abandoned_scratch
 from shardkv.wire.util.tasks import cancel
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # Fail at import if these handlers do not match the table of calls. A `GroupServer` checks its own.
 calls.check_streams(calls.ServerKind.CONTROLLER, ControllerServer.HANDLERS)

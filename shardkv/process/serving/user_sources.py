@@ -8,6 +8,7 @@ certificates: at once from what is stored, and then after each change.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Collection
 from functools import partial
 
@@ -35,9 +36,8 @@ from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.auth import Audit
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # If the controllers do not reply within this time, a group serves clients without their confirmation.
 CONFIRM_SECONDS = 2.0

@@ -8,6 +8,7 @@ and continues from its log's last entry. Its entries are then dated too early, b
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
@@ -20,10 +21,9 @@ from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.clock_poll import CLOCK_POLL, machine_of, read_clock, reply_to_clock_poll
 from shardkv.wire.util.backoff import next_delay
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # The interval between two polls grows from the first to the second, and begins again after a step of our clock.
 POLL_SECONDS = (1.0, 60.0)

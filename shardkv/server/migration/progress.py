@@ -7,6 +7,7 @@ code for programs in `reason`. `StallReason` lists the codes.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
@@ -18,9 +19,8 @@ from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import REJECTS_LOGIN
 from shardkv.wire.status import ShardStatus
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 class StallReason(StrEnum):

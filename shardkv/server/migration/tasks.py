@@ -9,6 +9,7 @@ keeps no durable state of its own, so a new leader simply starts it again.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import takewhile
@@ -49,10 +50,9 @@ from shardkv.wire.kv.features import Feature, new_incarnation
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.status import RecoveryStatus, ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.steps import run_in_steps
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 # A task restarts after these errors.
 RETRIABLE_ERRORS = (RaftError, ControllerUnavailable, AccessDenied, BadQuery, DecodeError, MalformedFrame)

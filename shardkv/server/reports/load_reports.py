@@ -10,6 +10,7 @@ retried, since the next one follows soon.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -35,11 +36,10 @@ from shardkv.state.values import value_in
 from shardkv.storage.engine import is_known_empty
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import Dialer
-from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)

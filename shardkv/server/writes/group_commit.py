@@ -26,6 +26,7 @@ also exclude late retries, whose times are over a minute old, and all frames whi
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from math import inf
@@ -36,9 +37,8 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.write_context import FRAME_BYTES
 from shardkv.wire.kv.frames import FIRST_VERSION, MAX_SECTIONS, TTL_VERSION, WRITE, FrameHeader, Limits
 from shardkv.wire.kv.small_frames import merge_writes, parse_small_write, split_reply
-from shardkv.wire.util.loggers import logger_of
 
-log = logger_of(__name__)
+log = logging.getLogger(__name__)
 
 OnResult = Callable[[bytes | RaftError], None]
 """Called exactly once, in a later loop iteration, with the reply to a frame or the error that ended it."""
