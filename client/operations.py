@@ -646,6 +646,7 @@ class GroupClocks:
         self._clocks: dict[int, EstimatedClock] = {}
         # The latest time that any group has replied with. No write of this clerk has a later issue time.
         self.highest_ms = 0
+        self._highest_seen_at = monotonic()  # When a reply last raised it.
         self._confirmed_at: dict[int, float] = {}  # When each group last replied to a write.
         self.wall_clock: Callable[[], float] = lambda: 0.0
         """Seconds since the epoch. It is only a hint: if it is wrong, a write takes one more round trip."""
@@ -674,7 +675,7 @@ class GroupClocks:
         if self.unreachable:
             self.unreachable.discard(gid)
         if clock_ms > self.highest_ms:
-            self.highest_ms = clock_ms
+            self.highest_ms, self._highest_seen_at = clock_ms, self._monotonic()
 
     def issue_ms(self, gid: int) -> int:
         """Return the issue time for a write that is about to be sent to group `gid` for the first time.
@@ -692,14 +693,16 @@ class GroupClocks:
 
     def _is_outdated(self, gid: int, time_ms: int) -> bool:
         """Return whether group `gid` may reject a write with this issue time as too old."""
-        if time_ms / 1000 + MAX_LAG_SECONDS >= self.wall_clock():
-            return False
-        return self._monotonic() - self._confirmed_at.get(gid, -inf) > MAX_LAG_SECONDS
+        return time_ms / 1000 + MAX_LAG_SECONDS < self.wall_clock() and not self._is_confirmed(gid)
+
+    def _is_confirmed(self, gid: int) -> bool:
+        return self._monotonic() - self._confirmed_at.get(gid, -inf) <= MAX_LAG_SECONDS
 
     def lags(self) -> bool:
         """Return whether `highest_ms`, which transactions use as their issue time, may be outdated."""
-        return self.highest_ms / 1000 + MAX_LAG_SECONDS < self.wall_clock()
+        has_been_idle = self._monotonic() - self._highest_seen_at > MAX_LAG_SECONDS
+        return has_been_idle or self.highest_ms / 1000 + MAX_LAG_SECONDS < self.wall_clock()
 
     def needs_probe(self, gid: int) -> bool:
         """Whether a transaction should probe this group before it prepares anything."""
-        return gid in self.unreachable or self._is_outdated(gid, self.highest_ms)
+        return gid in self.unreachable or (self.lags() and not self._is_confirmed(gid))

@@ -546,6 +546,8 @@ class Coordinator:
                     continue
             except DeadlineExceeded:
                 raise state.outcome_unknown_error() from None  # Another process may have committed it.
+            # A probe's reply may have corrected an outdated time, and nothing has been sent with that one.
+            attempt.issued_ms = transaction.issued_ms or self._owner.clocks.highest_ms
             status, detail = await self._prepare_first_part(state, parts[0], deadline)
             if status is ParticipantStatus.NO and detail[:1] == bytes([Status.LOCKED]):
                 first += MAX_PARTS  # Every process gets this reply, and moves on to the same next numbers.

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import Claim
+from shardkv.client.operations import MAX_LAG_SECONDS, GroupClocks
 from shardkv.wire.calls import Code, Unreachable
 from tests.helpers.cases import cases
 from tests.sim.world import START_MS, in_world
@@ -57,6 +58,20 @@ def test_a_first_write_is_done_once_after_the_controllers_have_restarted(control
         assert await clerk.multi_get([LOW, HIGH]) == {LOW: b"2", HIGH: b"2"}
 
     scenario()
+
+
+def test_a_clerk_without_a_wall_clock_asks_for_the_time_after_an_idle_period():
+    now = [0.0]
+    clocks = GroupClocks(lambda: now[0])
+    clocks.observe(1, START_MS, is_write=True)
+    now[0] = MAX_LAG_SECONDS
+    assert not clocks.lags() and not clocks.needs_probe(1) and not clocks.needs_probe(2)
+    now[0] += 1
+    assert clocks.lags() and clocks.needs_probe(1) and clocks.needs_probe(2)
+    clocks.observe(1, START_MS, is_write=True)  # This group's time has stood still.
+    assert not clocks.needs_probe(1) and clocks.needs_probe(2)
+    clocks.observe(2, START_MS + 1)
+    assert not clocks.lags()
 
 
 @pytest.mark.costly

@@ -34,9 +34,7 @@ def test_no_call_must_work_after_the_last_leave_until_a_group_joins(cell, has_no
 @pytest.mark.parametrize("cell", long_cells.ROWS, ids=lambda cell: cell.__name__)
 @pytest.mark.parametrize("timers", [SHORT_TIMERS, DEFAULT_TIMERS], ids=["short", "default"])
 def test_the_rows_hold_for_longer_than_the_timers(timers, cell):
-    # With seeds 0 and 1, the hung replicas lead to the known fault of a `Txn` at an idle replica (caveats.md).
-    seed = 2 if cell is long_cells.hung_replicas and timers is SHORT_TIMERS else 0
-    counts = soak.run_seed(seed, cell, outlast=timers)
+    counts = soak.run_seed(0, cell, outlast=timers)
     assert counts["reads of an idle cluster"] and counts["probes"]
 
 
