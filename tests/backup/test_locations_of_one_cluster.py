@@ -46,6 +46,22 @@ def test_the_first_write_decides_the_owner(first_write, name):
         check(store, name, (1, 99))
 
 
+def test_an_archive_that_begins_during_the_check_is_not_taken_for_that_of_another_cluster():
+    store, log = InMemory(), Log(1)
+    puts(log, "k", 3)
+    directories = store.directories
+
+    async def list_and_then_archive(prefix):
+        found = await directories(prefix)
+        store.directories = directories
+        await log.archive(store)
+        return found
+
+    store.directories = list_and_then_archive
+    check(store, CLUSTER, (1, int(log.name.incarnation, 16)))
+    assert any(name.startswith("archive/") for name in store.objects)
+
+
 def test_a_location_that_two_clusters_have_shared_accepts_both_despite_a_corrupt_manifest():
     store = InMemory()
     add_backup(store, 1, {1: 5})

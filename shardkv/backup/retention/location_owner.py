@@ -47,7 +47,10 @@ async def check_own_location(store: Store, cluster: str, incarnations: Set[Group
                 return
             foreign = foreign or f"backup {manifest.id} belongs to another cluster, named {manifest.cluster!r}"
     for name in sorted(await store.directories("archive/")):
-        if not foreign and await read_all_ends(store, name):
-            foreign = f"the archive belongs to another cluster, named {name!r}"
+        archived = await read_all_ends(store, name)
+        if has_own_group(archived, incarnations):
+            return  # This cluster's archiver has written its first object since the first listing.
+        if archived:
+            foreign = foreign or f"the archive belongs to another cluster, named {name!r}"
     if foreign:
         raise ForeignArchive(store, foreign, incarnations)
