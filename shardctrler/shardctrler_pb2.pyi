@@ -206,7 +206,7 @@ class Holdings(_message.Message):
     def __init__(self, group: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[_controller_pb2.Shard, _Mapping]]] = ..., hand_overs: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., last_shard: _Optional[int] = ..., accounts: _Optional[bytes] = ..., busy: bool = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ..., level: _Optional[int] = ..., knows_level: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldShard, _Mapping]]] = ..., is_recovering: bool = ..., first_join: _Optional[int] = ..., stuck_shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class HeldShard(_message.Message):
-    __slots__ = ("shard", "start", "end", "extent_end", "epoch", "is_complete", "is_outgoing", "is_served", "source", "is_blocked", "halted_for")
+    __slots__ = ("shard", "start", "end", "extent_end", "epoch", "is_complete", "is_outgoing", "is_served", "source", "is_blocked", "halted_for", "skipped_keys")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
@@ -218,6 +218,7 @@ class HeldShard(_message.Message):
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     IS_BLOCKED_FIELD_NUMBER: _ClassVar[int]
     HALTED_FOR_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_KEYS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     start: bytes
     end: bytes
@@ -229,7 +230,8 @@ class HeldShard(_message.Message):
     source: int
     is_blocked: bool
     halted_for: int
-    def __init__(self, shard: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., extent_end: _Optional[bytes] = ..., epoch: _Optional[int] = ..., is_complete: bool = ..., is_outgoing: bool = ..., is_served: bool = ..., source: _Optional[int] = ..., is_blocked: bool = ..., halted_for: _Optional[int] = ...) -> None: ...
+    skipped_keys: bytes
+    def __init__(self, shard: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., extent_end: _Optional[bytes] = ..., epoch: _Optional[int] = ..., is_complete: bool = ..., is_outgoing: bool = ..., is_served: bool = ..., source: _Optional[int] = ..., is_blocked: bool = ..., halted_for: _Optional[int] = ..., skipped_keys: _Optional[bytes] = ...) -> None: ...
 
 class Halt(_message.Message):
     __slots__ = ("num", "shards")

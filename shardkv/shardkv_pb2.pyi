@@ -111,7 +111,7 @@ class Cursor(_message.Message):
     def __init__(self, phase: _Optional[int] = ..., key: _Optional[bytes] = ..., position: _Optional[int] = ...) -> None: ...
 
 class ShardRow(_message.Message):
-    __slots__ = ("shard", "state", "epoch", "start", "end", "peer", "served_epoch", "journal", "cursor", "queue", "attempt", "given_up", "fence", "restored", "inherits", "folds", "inherited", "cut", "rests_until", "floors", "halted_for")
+    __slots__ = ("shard", "state", "epoch", "start", "end", "peer", "served_epoch", "journal", "cursor", "queue", "attempt", "given_up", "fence", "restored", "inherits", "folds", "inherited", "cut", "rests_until", "floors", "halted_for", "skipped_keys")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -133,6 +133,7 @@ class ShardRow(_message.Message):
     RESTS_UNTIL_FIELD_NUMBER: _ClassVar[int]
     FLOORS_FIELD_NUMBER: _ClassVar[int]
     HALTED_FOR_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_KEYS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     state: int
     epoch: int
@@ -154,7 +155,8 @@ class ShardRow(_message.Message):
     rests_until: int
     floors: _containers.RepeatedCompositeFieldContainer[Floor]
     halted_for: int
-    def __init__(self, shard: _Optional[int] = ..., state: _Optional[int] = ..., epoch: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., served_epoch: _Optional[int] = ..., journal: _Optional[int] = ..., cursor: _Optional[_Union[Cursor, _Mapping]] = ..., queue: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., attempt: _Optional[int] = ..., given_up: _Optional[_Iterable[int]] = ..., fence: _Optional[_Union[RestoreFence, _Mapping]] = ..., restored: _Optional[int] = ..., inherits: _Optional[int] = ..., folds: bool = ..., inherited: _Optional[bytes] = ..., cut: _Optional[int] = ..., rests_until: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., halted_for: _Optional[int] = ...) -> None: ...
+    skipped_keys: bytes
+    def __init__(self, shard: _Optional[int] = ..., state: _Optional[int] = ..., epoch: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., served_epoch: _Optional[int] = ..., journal: _Optional[int] = ..., cursor: _Optional[_Union[Cursor, _Mapping]] = ..., queue: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., attempt: _Optional[int] = ..., given_up: _Optional[_Iterable[int]] = ..., fence: _Optional[_Union[RestoreFence, _Mapping]] = ..., restored: _Optional[int] = ..., inherits: _Optional[int] = ..., folds: bool = ..., inherited: _Optional[bytes] = ..., cut: _Optional[int] = ..., rests_until: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., halted_for: _Optional[int] = ..., skipped_keys: _Optional[bytes] = ...) -> None: ...
 
 class Floor(_message.Message):
     __slots__ = ("start", "version")
@@ -356,16 +358,18 @@ class Claimed(_message.Message):
     def __init__(self, incarnation: _Optional[int] = ..., joined: _Optional[int] = ..., others: _Optional[int] = ...) -> None: ...
 
 class Step(_message.Message):
-    __slots__ = ("shard", "epoch", "attempt", "after_loss")
+    __slots__ = ("shard", "epoch", "attempt", "after_loss", "is_skip")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     AFTER_LOSS_FIELD_NUMBER: _ClassVar[int]
+    IS_SKIP_FIELD_NUMBER: _ClassVar[int]
     shard: int
     epoch: int
     attempt: int
     after_loss: bool
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., attempt: _Optional[int] = ..., after_loss: bool = ...) -> None: ...
+    is_skip: bool
+    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., attempt: _Optional[int] = ..., after_loss: bool = ..., is_skip: bool = ...) -> None: ...
 
 class Inherit(_message.Message):
     __slots__ = ("shard",)

@@ -61,6 +61,7 @@ class ShardStatus(Document):
     end: HexBytes = ""
     waiting: int = 0  # The number of map changes and session copies that are pending for the shard.
     queued_peers: list[int] | None = None  # The other groups in those changes. Releases up to 0.10 send none.
+    has_skipped_keys: bool = False  # After a recovery, the copy lacks the data of some or all of its keys.
     reads: int = 0
     writes: int = 0
     # Only a leader measures the size. While `partial` is set, the values are lower bounds.

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
-from shardkv.shardctrler.shard_map import Config, Gid, KeyRange, Shard, ShardId, inside, overlap
+from shardkv.shardctrler.shard_map import Config, Gid, KeyRange, Shard, ShardId, inside
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.status import Span
@@ -42,6 +42,19 @@ class _Copy(NamedTuple):
     def recency(self) -> tuple[int, bool]:
         """A later epoch is newer. Within an epoch, the target's copy is newer than the source's."""
         return self.shard.epoch, not self.shard.is_outgoing
+
+    @property
+    def skipped_keys(self) -> KeyRanges:
+        """The keys for which the copy is only a placeholder."""
+        return KeyRanges.from_field(self.shard.skipped_keys)
+
+    def rank_at(self, key: bytes) -> tuple[bool, bool, tuple[int, bool]]:
+        """The copy with the highest rank keeps the key."""
+        return self.shard.is_served, self.skipped_keys.span_of(key) is None, self.recency
+
+    def has_data_in(self, start: bytes, end: bytes) -> bool:
+        shared = KeyRanges.of([(start, end)]).clip(self.shard.start, self.shard.end)
+        return any(not self.skipped_keys.covers(*span) for span in shared)
 
 
 def _start_of(copy: _Copy) -> bytes:
@@ -143,10 +156,11 @@ class Reassignment:
 
         def best_copy(key: bytes) -> _Copy | None:
             candidates = [copy for copy in copies if inside(key, copy.shard.start, copy.shard.end)]
-            return max(candidates, key=lambda copy: (copy.shard.is_served, copy.recency), default=None)
+            return max(candidates, key=lambda copy: copy.rank_at(key), default=None)
 
         span_start, span_end = span
-        edges = {key for copy in copies for key in (copy.shard.start, copy.shard.end) if inside(key, *span)}
+        parts = [part for copy in copies for part in ((copy.shard.start, copy.shard.end), *copy.skipped_keys)]
+        edges = {key for part in parts for key in part if inside(key, *span)}
         starts = [next(keys) for _, keys in groupby(sorted({span_start, *edges}), key=best_copy)]
         for start, end in pairwise([*starts, span_end]):
             best = best_copy(start)
@@ -168,11 +182,14 @@ class Reassignment:
         id = best.shard.shard if start == best.shard.start else self._id_at(start)
         shard = self._add_shard(id, start, end, best.gid)
         sentences = [describe_kept(shard)]
-        if not best.shard.is_served:
+        if best.skipped_keys.overlaps(start, end):
+            sentences.append("Some or all of its keys have no copy left, and are LOST")
+            self.discards_data = True
+        elif not best.shard.is_served:
             sentences.append("Any later write at another group is LOST")
         discards_writes = False
         for copy in copies:
-            if copy is best or not overlap(copy.shard.start, copy.shard.end, start, end):
+            if copy is best or not copy.has_data_in(start, end):
                 continue
             if copy.shard.is_served or copy.recency > best.recency:
                 sentences.append(f"Group {copy.gid} DELETES its copy, and the writes that only it has are LOST")

@@ -114,4 +114,5 @@ def _held_shards(ownership: Ownership, projection: Projection) -> Iterator[ctl.H
             source=source.gid if source else 0,
             is_blocked=bool(descriptor.halted_for),
             halted_for=0 if shard in busy else descriptor.halted_for,
+            skipped_keys=descriptor.skipped_keys.to_field(),
         )

@@ -11,6 +11,7 @@ from shardkv.state.ownership import Cursor, Event, QueuedEvent, RestoreLock, Sha
 from shardkv.storage.engine import Table
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import pack_page, unpack_page
+from shardkv.wire.kv.key_ranges import KeyRanges
 
 Items = dict[bytes, bytes | None]  # Engine keys and their values. None means that the key does not exist.
 
@@ -122,6 +123,7 @@ def encode_descriptor(descriptor: ShardDescriptor) -> bytes:
         rests_until=descriptor.grace_until_ms,
         floors=floors_to_pb(descriptor.floors),
         halted_for=descriptor.halted_for,
+        skipped_keys=descriptor.skipped_keys.to_field(),
     )
     for pending in descriptor.queue:
         message.queue.add(
@@ -174,4 +176,5 @@ def decode_descriptor(data: bytes) -> ShardDescriptor:
         grace_until_ms=message.rests_until,
         floors=floors_from_pb(message.floors),
         halted_for=message.halted_for,
+        skipped_keys=KeyRanges.from_field(message.skipped_keys),
     )

@@ -169,9 +169,12 @@ def take_back_unfrozen(shard: int, epoch: int, attempt: int = 0) -> bytes:
     return bytes([TAKE_BACK_UNFROZEN]) + pb.Step(shard=shard, epoch=epoch, attempt=attempt).SerializeToString()
 
 
-def empty(shard: int, epoch: int) -> bytes:
-    """The target starts with an empty shard, because the controllers have declared the source's data lost."""
-    return bytes([EMPTY]) + pb.Step(shard=shard, epoch=epoch).SerializeToString()
+def empty(shard: int, epoch: int, is_skip: bool = False) -> bytes:
+    """The target starts with an empty shard, because the controllers have declared the source's data lost.
+
+    With `is_skip`, the reason is that a later owner has the data (`ShardDescriptor.skipped_keys`).
+    """
+    return bytes([EMPTY]) + pb.Step(shard=shard, epoch=epoch, is_skip=is_skip).SerializeToString()
 
 
 def release(shard: int, epoch: int) -> bytes:

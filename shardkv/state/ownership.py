@@ -22,6 +22,7 @@ from typing import Protocol
 
 from shardkv.shardctrler.shard_map import Change, Gid, Group, KeyRange, ShardId, VoidedChain, overlap
 from shardkv.state.floors import Floors, join_floors, split_floors, uniform_floors
+from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 
 # ---- States, events and transitions
 
@@ -159,6 +160,9 @@ class ShardDescriptor(KeyRange):
     floors: Floors = ()
     # No event fires until this configuration forces a change of owners (`reassignment.py`). 0 for none.
     halted_for: int = 0
+    # A recovered group has skipped the migration of these keys, because a later owner had them. It has none of
+    # their data, so this copy must not count as a newer one if that owner is recovered too.
+    skipped_keys: KeyRanges = NO_KEYS
 
     @property
     def serves(self) -> bool:
@@ -633,13 +637,15 @@ class Ownership:
         descriptor.peer, descriptor.cursor, descriptor.attempt, descriptor.given_up = None, START, 0, ()
         return self._drain()
 
-    def serve_empty(self, shard: ShardId, epoch: int) -> list[Effect]:
-        """The target deletes its incomplete copy and serves an empty shard, because the data is lost."""
+    def serve_empty(self, shard: ShardId, epoch: int, is_skip: bool = False) -> list[Effect]:
+        """The target deletes its incomplete copy and serves an empty shard: the data is lost or elsewhere."""
         descriptor = self._fire(shard, epoch, Event.EMPTIED)
         if descriptor is None:
             return []
         descriptor.served_epoch = epoch
         descriptor.floors = self._floors_of_empty_shard()
+        if is_skip:
+            descriptor.skipped_keys = KeyRanges.of([(descriptor.start, descriptor.end)])
         descriptor.peer, descriptor.cursor, descriptor.attempt, descriptor.given_up = None, START, 0, ()
         return [DropShard(shard, descriptor.start, descriptor.end), *self._drain()]
 
@@ -653,6 +659,7 @@ class Ownership:
         descriptor.peer = None
         descriptor.journal_length = descriptor.attempt = 0
         descriptor.start = descriptor.end = b""
+        descriptor.skipped_keys = NO_KEYS
         return [drop, *self._drain()]
 
     def release_restore_lock(self, shard: ShardId) -> list[Effect]:
@@ -883,6 +890,9 @@ class Ownership:
                 child.served_epoch = max(child.served_epoch, descriptor.served_epoch)
                 child.grace_until_ms = descriptor.grace_until_ms
                 descriptor.floors, child.floors = split_floors(descriptor.floors, pending.key)
+                skipped = descriptor.skipped_keys
+                for half in (descriptor, child):
+                    half.skipped_keys = KeyRanges.of(skipped.clip(half.start, half.end))
                 child.session_source, child.merges_sessions = descriptor.shard, False
                 occupied.add_session_source(descriptor.shard)
                 return [
@@ -896,7 +906,8 @@ class Ownership:
                 descriptor.end, descriptor.epoch = right.end, max(descriptor.epoch, right.epoch)
                 descriptor.grace_until_ms = max(descriptor.grace_until_ms, right.grace_until_ms)
                 descriptor.floors = join_floors(descriptor.floors, right.floors, right.start)
-                right.floors = ()
+                descriptor.skipped_keys = KeyRanges.of([*descriptor.skipped_keys, *right.skipped_keys])
+                right.floors, right.skipped_keys = (), NO_KEYS
                 right.start = right.end = b""
                 descriptor.session_source, descriptor.merges_sessions = right.shard, True
                 occupied.add_session_source(right.shard)

@@ -26,7 +26,7 @@ from shardkv.state.ownership import (
     State,
 )
 from shardkv.state.projection import Projection
-from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 
 
 def halt(ownership: Ownership, shards: Iterable[ShardId], num: int) -> bool:
@@ -125,6 +125,7 @@ def _clear(descriptor: ShardDescriptor, num: int) -> None:
     descriptor.peer = None
     descriptor.queue = []
     descriptor.cursor = START
+    descriptor.skipped_keys = NO_KEYS
     descriptor.attempt = descriptor.journal_length = descriptor.halted_for = 0
     descriptor.foreign_change = num
 

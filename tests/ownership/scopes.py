@@ -138,6 +138,7 @@ RELEASE = {
     "all-hasty-rebuilds": Scope(groups=2, operations=ALL_OPERATIONS, kinds="recover-map", silent=1, repairs=1),
     # Two disasters.
     "thaw-across-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1, abandons=1),
+    "interrupted-recoveries": Scope(groups=2, disasters=2, delays=1),
     "two-tails": Scope(groups=2, disasters=2, tails=True),
     "two-lost-groups": Scope(operations="move,leave", disasters=2, kinds="lose"),
     "two-moves-two-disasters": Scope(disasters=2, kinds="recover,lose"),

@@ -8,6 +8,8 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.backup.history.last_holders import GroupShards, held_ranges
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.source import FreezePolicy
+from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.recovery.reassignment import Reassignment
 from shardkv.shardctrler.shard_map import Change, Merge, Move, Split
 from shardkv.state.codec import cursor_to_pb, decode_descriptor, encode_descriptor
 from shardkv.state.ownership import (
@@ -21,6 +23,8 @@ from shardkv.state.ownership import (
     State,
 )
 from shardkv.storage.memory import MemoryEngine
+from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.key_ranges import KeyRanges
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, LOST, ONE, TWO
 
@@ -56,6 +60,42 @@ def test_a_shard_that_leaves_and_returns_makes_two_migrations() -> None:
     assert ownership.release(1, 2) == [DropShard(1, b"", b"")]
     assert descriptor.state is State.PULLING and descriptor.epoch == 3
     assert ownership.release(1, 2) == []
+
+
+def test_skipped_keys_follow_merges_and_splits_until_their_shard_leaves() -> None:
+    ownership = Ownership(1, joins=(1, 1))
+    ownership.learn(Change(1, moves=(Move(1, b"", b"m", None, ONE),)))
+    ownership.learn(Change(2, moves=(Move(2, b"m", b"", TWO, ONE),)))
+    ownership.learn(Change(3, merge=Merge(1, 2, holder=1)))
+    ownership.serve_empty(2, 2, is_skip=True)
+    left = ownership.descriptors[1]
+    assert list(left.skipped_keys) == [(b"m", b"")] and not ownership.descriptors[2].skipped_keys
+    assert decode_descriptor(encode_descriptor(left)) == left
+    left.session_source = 0
+    ownership.learn(Change(4, split=Split(1, b"t", 3, holder=1)))
+    right = ownership.descriptors[3]
+    assert (list(left.skipped_keys), list(right.skipped_keys)) == ([(b"m", b"t")], [(b"t", b"")])
+    right.session_source = 0
+    ownership.learn(Change(5, moves=(Move(3, b"t", b"", ONE, TWO),)))
+    assert ownership.freeze(3, 5, 0) and ownership.release(3, 5) and not right.skipped_keys
+
+
+def test_a_reassignment_prefers_any_copy_with_data_to_skipped_keys() -> None:
+    skipped = KeyRanges.of([(b"m", b"")]).to_field()
+
+    def plan(*copies):
+        found = [
+            ctl.Holdings(group=ctl.Claim(gid=gid), level=LEVEL, knows_level=LEVEL, held=[copy])
+            for gid, copy in enumerate(copies, 1)
+        ]
+        return Reassignment(found, [(b"", b"")], [], num=9, next_shard=5, default_owner=1)
+
+    newer = ctl.HeldShard(shard=1, epoch=4, is_complete=True, is_outgoing=True, skipped_keys=skipped)
+    older = ctl.HeldShard(shard=2, start=b"m", epoch=2, is_complete=True, is_outgoing=True)
+    both = plan(newer, older)
+    assert [(each.start, each.gid) for each in both.shards] == [(b"", 1), (b"m", 2)] and not both.discards_data
+    alone = plan(newer)
+    assert alone.discards_data and "have no copy left, and are LOST" in alone.lines[0]
 
 
 def test_a_range_is_not_fetched_while_its_old_copy_is_frozen() -> None:

@@ -74,6 +74,14 @@ class KeyRanges:
         keys = unpack_strings(data, 2 * COUNT.unpack_from(data)[0], COUNT.size, len(data))
         return cls.of(zip(keys[::2], keys[1::2], strict=True))
 
+    def to_field(self) -> bytes:
+        """Pack the set for a protobuf field, which is absent if the set is empty."""
+        return self.pack() if self.spans else b""
+
+    @classmethod
+    def from_field(cls, data: bytes) -> KeyRanges:
+        return cls.unpack(data) if data else NO_KEYS
+
 
 EVERY_KEY = KeyRanges(((b"", b""),))
 NO_KEYS = KeyRanges()

@@ -43,7 +43,7 @@ def _copies_in(statuses: Iterable[ReplicaStatus], config: Config) -> Iterator[_C
             is_as_in_map = _is_as_in_map(row, status, config)
             if span is None and in_map is not None and is_as_in_map:  # Older servers report no boundaries.
                 span = in_map.start, in_map.end
-            if span is not None and row.state in STATES_WITH_DATA:
+            if span is not None and row.state in STATES_WITH_DATA and not row.has_skipped_keys:
                 yield _Copy(span, (row.epoch, not row.peer), row.is_served)
 
 

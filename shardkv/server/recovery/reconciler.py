@@ -53,6 +53,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import START, ShardDescriptor, State
 from shardkv.state.projection import Projection
 from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.status import RecoveryStatus, ReplicaStatus, Span
@@ -222,7 +223,9 @@ class Reconciler:
     async def _find_uncopied_keys(self, config: Config) -> KeyRanges:
         """The keys of which this group or a target may have a partial copy, and no group a complete one."""
         copies, lost_joins = await self._find_copies(config), await self.controller.lost_joins(CALL_SECONDS)
-        own = [(each.start, each.end) for each in self._held_back() if each.is_complete]
+        own = [
+            (each.start, each.end) for each in self._held_back() if each.is_complete and not each.skipped_keys
+        ]
         # An operator has agreed to the loss of the keys that were to come from a lost group.
         lost = [
             each.move
@@ -376,7 +379,7 @@ class Reconciler:
     async def _skip_step(self, descriptor: ShardDescriptor) -> bool:
         shard, epoch = descriptor.shard, descriptor.epoch
         if descriptor.state is State.PULLING:
-            step = commands.empty(shard, epoch)
+            step = commands.empty(shard, epoch, is_skip=self.machine.level >= Feature.SKIPPED_KEYS.level)
         elif descriptor.state is State.LENDING:
             step = commands.freeze(shard, epoch, descriptor.attempt)
         else:
@@ -395,7 +398,9 @@ class Reconciler:
         contested = [
             (each.start, each.end) for each in held_back if each.halted_for or copies.compete_with(each)
         ]
-        disputed = KeyRanges.of([*misassigned, *contested, *found.uncopied_keys])
+        # The later owner of these keys has not shown its copy in this round, so it may have lost that.
+        skipped = [span for each in held_back for span in each.skipped_keys]
+        disputed = KeyRanges.of([*misassigned, *contested, *skipped, *found.uncopied_keys])
         doubted = KeyRanges.of([*disputed, *((each.move.start, each.move.end) for each in unconfirmed)])
 
         for descriptor in held_back:

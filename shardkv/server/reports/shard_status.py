@@ -119,6 +119,8 @@ def _shard_status(
     )
     if waiting:
         status.queued_peers = sorted({event.peer.gid for event in descriptor.queue if event.peer})
+    if descriptor.skipped_keys:
+        status.has_skipped_keys = True
     if descriptor.restore_lock is not None:
         status.restoring = descriptor.restore_lock.name
     if descriptor.peer is not None:
