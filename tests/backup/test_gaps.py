@@ -255,7 +255,7 @@ def test_backup_list_names_a_gap_until_the_next_backup(monkeypatch, later_writes
 
 
 @pytest.mark.processes
-def test_release_0_14_reads_an_archive_with_a_saved_watermark_without_a_warning(tmp_path, tmp_path_factory):
+def test_release_0_17_reads_an_archive_with_a_saved_watermark_without_a_warning(tmp_path, tmp_path_factory):
     async def fill():
         site = Site()
         site.store = DirectoryStore(str(tmp_path), create=True)
@@ -268,6 +268,6 @@ def test_release_0_14_reads_an_archive_with_a_saved_watermark_without_a_warning(
     last_ms = asyncio.run(fill())
     assert len(list(tmp_path.rglob("watermark"))) == 2
     command = [sys.executable, "-P", "-m", "shardkv", "backup", "list", str(tmp_path), "-o", "json"]
-    old = run_with(code_of("0.14", tmp_path_factory), command)
+    old = run_with(code_of("0.17", tmp_path_factory), command)
     assert (old.returncode, old.stderr) == (0, "")
     assert json.loads(old.stdout)[0]["archived_until"] == format_time(last_ms - 1)

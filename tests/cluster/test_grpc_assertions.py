@@ -12,19 +12,17 @@ from pathlib import Path
 import grpc
 import pytest
 
-from bench.live import LiveCluster, attempt
+from bench.live import LiveCluster
 from shardkv import shardkv_pb2 as pb
 from shardkv.kv_pb2_grpc import KVStub
 from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
-from shardkv.wire.calls import ASSERTION_REJECTED, Code, parse_reply
+from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.rpc.dialer import TcpDialer
-from shardkv.wire.rpc.handshake import ClientHandshake
 from shardkv.wire.security.auth import AssertedLogin, NodeName, certificate_id
 from shardkv.wire.security.tls import Tls
 from tests.cluster.grpc_calls import SECONDS, trailers_of
-from tests.compat.releases import code_of
 from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -221,52 +219,3 @@ def test_every_replica_serves_every_call_as_the_user(tmp_path, monkeypatch):
             list(watch)
         assert ended.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
         assert b"is revoked" in status()[1]
-
-
-def test_an_older_replica_runs_no_asserted_call_and_callers_are_redirected(
-    tmp_path, tmp_path_factory, monkeypatch
-):
-    monkeypatch.setenv("PYTHONPATH", str(code_of("0.7.1", tmp_path_factory)))
-    with open_site(tmp_path, monkeypatch) as site:
-        monkeypatch.delenv("PYTHONPATH")
-        live, cluster, old = site.live, site.live.cluster(), {}
-        for gid in (0, 1, 2):  # The second replica of each group is upgraded, and the first one leads.
-            old[gid], second = cluster.replicas("group" if gid else "controller", gid)
-            cluster.stop([second])
-            cluster.start(second)
-            # Until it serves, its port may be closed, and its group may elect another leader.
-            until(
-                lambda second=second: attempt(live, "health", second.address).returncode == 0, seconds=SECONDS
-            )
-        for gid, process in old.items():
-            if live.leader(gid).address != process.address:
-                live.run("admin", "transfer-leader", str(gid), "1")
-        own, other = old[site.near].address, old[site.far].address
-        stub = site.stub("ann", cluster.addresses("group", site.near)[1])
-
-        def redirect(call, request):
-            trailers = trailers_of(partial(call, request, timeout=SECONDS))
-            return trailers["shardkv-error"], trailers.get("shardkv-address")
-
-        put = pb.PutRequest(key=NEAR, value=b"1")
-        assert redirect(stub.Put, put) == ("not-leader", own)
-        assert redirect(stub.Put, pb.PutRequest(key=FAR)) == ("wrong-group", other)
-        assert redirect(stub.OpenSnapshot, pb.OpenSnapshotRequest(start=NEAR, end=b"app/b")) == (
-            "not-leader",
-            own,
-        )
-        assert redirect(stub.Txn, pb.TxnRequest(write=[{"key": NEAR, "add": 1}])) == ("denied", own)
-        assert redirect(stub.Txn, add_to_both())[0] == "denied"
-        assert site.pin(live.controllers[1])["shardkv-address"] == old[0].address
-        site.stub("ann", own).Put(put, timeout=SECONDS)
-        # A token is forwarded, and the older replica ignores the origin in the hello.
-        stub.Put(put, timeout=SECONDS, metadata=[("authorization", f"Bearer ann:{site.tokens['ann']}")])
-        assert stub.Get(pb.GetRequest(key=NEAR), timeout=SECONDS).value == b"1"
-        assert next_change(stub.Watch(pb.WatchRequest(start=NEAR, end=b"app/b"), timeout=SECONDS)).value == b"1"
-
-        call = partial(call_as, tmp_path, AssertedLogin("root", ""), own)
-        assert call("kv.status") == (Code.DENIED, ASSERTION_REJECTED.encode())
-        # Even a client that ignored the welcome would get neither a process's permissions nor the user's.
-        monkeypatch.setattr(ClientHandshake, "verify_welcome", lambda *_: b"")
-        for method in ("kv.status", "shard.pull", "kv.write"):
-            assert call(method)[0] is Code.DENIED

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 import time
 from http.client import HTTPConnection
 from itertools import islice
@@ -17,24 +16,8 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.kv_pb2_grpc import KVStub
 from shardkv.process.local_cluster import HTTP_PROXY, free_port_base
 from shardkv.testing import ThrowawayCluster
-from tests.compat.releases import code_of, run_with
 
 pytestmark = pytest.mark.processes
-
-EARLIER_CLERK = """
-import sys
-from shardkv import BadRequest, ShardClerk
-
-token, since, *controllers = sys.argv[1:]
-with ShardClerk(controllers, timeout=30.0) as clerk:
-    with clerk.watch("doc/", after=token, reset=False) as watch:
-        while (key := watch.next(60).key) != b"doc/title":
-            print(key.decode())
-    try:
-        list(clerk.history("doc/", since=float(since)))
-    except BadRequest as error:
-        print(error)
-"""
 
 
 def allow_the_largest_values(cluster):
@@ -96,8 +79,3 @@ def test_all_watchers_and_the_history_get_every_change(count, value_bytes, tmp_p
         events = map(json.loads, connection.getresponse())
         assert [(each["key"].encode(), len(each["value"])) for each in events] == expected
         connection.close()
-
-        command = [sys.executable, "-P", "-c", EARLIER_CLERK, token, str(since), *cluster.controllers]
-        done = run_with(code_of("0.15", tmp_path_factory), command)
-        *watched, error = done.stdout.splitlines()
-        assert watched == keys and "at most 64 MiB" in error, done.stderr

@@ -23,8 +23,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
 RELEASED_CONSUMER = """
 import json, sys
-from shardkv import Change, ShardClerk
-assert not hasattr(Change, "version")
+from shardkv import ShardClerk
 with ShardClerk(sys.argv[1].split(",")) as clerk, clerk.watch("cfg/", after=sys.argv[2]) as events:
     changes = [events.next(30) for _ in range(int(sys.argv[3]))]
 print(json.dumps([(change.key.hex(), change.value.hex()) for change in changes]))
@@ -70,7 +69,7 @@ def test_a_consumer_resumes_after_a_move_a_split_and_a_restart_of_everything(tmp
             assert by_key((each.key, each.value, each.previous) for each in changes) == by_key(expected)
             arguments = [",".join(cluster.controllers), token, str(len(expected))]
             old = run_with(
-                code_of("0.7.1", tmp_path_factory), [sys.executable, "-P", "-c", RELEASED_CONSUMER, *arguments]
+                code_of("0.17", tmp_path_factory), [sys.executable, "-P", "-c", RELEASED_CONSUMER, *arguments]
             )
             assert old.returncode == 0, old.stderr
             assert by_key(json.loads(old.stdout)) == by_key([k.hex(), v.hex()] for k, v, _ in expected)

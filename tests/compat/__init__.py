@@ -1,9 +1,9 @@
-"""The tests of compatibility with earlier releases: their clients, servers, stored data and public API.
+"""The tests of compatibility with the last release's clients, servers and manual, and with all stored data.
 
-Most run the code of a release as real processes, and so need the Git history. Begin with `test_upgrades.py`,
+Most run the code of that release as real processes, and so need the Git history. Begin with `test_upgrades.py`,
 which tests rolling upgrades.
 
-    releases.py          lists the releases, and unpacks their code (`code_of`)
+    releases.py          names the last release, and unpacks its code (`code_of`)
     feature_levels.py    upgrades the processes of a cluster, and waits for their feature levels
     stored_clusters.py   unpacks the data of earlier versions from `stored/`, and runs commands on it
     surface.py           lists the public surface, which `test_surface.py` compares with `surface.txt`

@@ -1,6 +1,6 @@
-"""The code of earlier releases, taken from the history of this repository.
+"""The code of the last release, taken from the history of this repository.
 
-Run as a program, it prints the commit of the last release, with which `make bench-guard` compares.
+Run as a program, it prints that release's commit, with which `make bench-guard` compares.
 """
 
 from __future__ import annotations
@@ -15,32 +15,15 @@ import pytest
 from tests.check.sources import ROOT
 from tests.harness import nursery
 
-# The releases, oldest first.
-COMMITS = {
-    "0.2": "0bab198",
-    "0.3": "16576f20",
-    "0.4": "1c20a91f",
-    "0.5": "4a9a316e",
-    "0.6": "c269794b",
-    "0.7": "cb076a02",
-    "0.7.1": "5e1dc1a2",
-    "0.8": "cf24db20",
-    "0.9": "f1bc35a4",
-    "0.10": "3329b5ff",
-    "0.11": "b30707a8",
-    "0.12": "b8cb57b1",
-    "0.13": "70cce959",
-    "0.14": "2b66a464",
-    "0.15": "e72f703f",
-    "0.16": "106e0a49",
-    "0.17": "7331058d",
-}
+# Only the last release is a supported peer. What earlier ones have stored is in `stored/`.
+LAST_RELEASE, LAST_COMMIT = "0.17", "7331058d"
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 
 
 def code_of(release: str, factory: pytest.TempPathFactory) -> Path:
     """The directory to put on PYTHONPATH. It is unpacked once per test session."""
-    commit = COMMITS[release]
+    assert release == LAST_RELEASE, f"{release} is no longer a peer: use {LAST_RELEASE}, or delete this test"
+    commit = LAST_COMMIT
     base = factory.getbasetemp()
     directory = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / f"release-{commit}"
     if not directory.exists():
@@ -64,4 +47,4 @@ def run_with(code: Path, command: list[str]) -> subprocess.CompletedProcess[str]
 
 
 if __name__ == "__main__":
-    print([*COMMITS.values()][-1])
+    print(LAST_COMMIT)

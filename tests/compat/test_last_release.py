@@ -1,4 +1,4 @@
-"""The list of releases is up to date, and `make bench-guard` compares with its last entry."""
+"""`releases.py` names the last release, and `make bench-guard` compares with it."""
 
 import os
 import re
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.check.sources import ROOT
-from tests.compat.releases import COMMITS
+from tests.compat.releases import LAST_COMMIT, LAST_RELEASE
 
 
 def last_release():
@@ -17,8 +17,8 @@ def last_release():
     return re.findall(r"(?m)^## ([\d.]+)", (ROOT / "CHANGELOG.md").read_text())[1].removesuffix(".0")
 
 
-def test_the_list_ends_with_the_last_release():
-    assert [*COMMITS][-1] == last_release()
+def test_the_peer_of_the_tests_is_the_last_release():
+    assert last_release() == LAST_RELEASE
 
 
 @pytest.mark.processes
@@ -28,6 +28,6 @@ def test_the_guard_compares_with_the_last_release_unless_another_commit_is_chose
     command += [f"LAST_RELEASE={chosen}"] if chosen else []
     # The variables of a `make` that runs this test must not reach this one.
     shown = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True, timeout=60)
-    commit = chosen or COMMITS[last_release()]
+    commit = chosen or LAST_COMMIT
     benchmarks = re.findall(r"-m bench\.(\w+) (\S+)", shown)
     assert benchmarks == [("pairs", commit), ("clerks", commit), ("patterns", commit)]

@@ -27,30 +27,10 @@ from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import machine as controller_state
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.state import commands, layout
-from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
+from shardkv.wire.kv.features import LEVEL
 from tests.check.sources import ROOT
-from tests.compat.releases import COMMITS, code_of, run_with
+from tests.compat.releases import code_of, run_with
 from tests.doubles import replica_double
-
-GROUP_LEVELS = {
-    "0.2": 0,
-    "0.3": 2,
-    "0.4": 3,
-    "0.5": 4,
-    "0.6": 4,
-    "0.7": 5,
-    "0.7.1": 5,
-    "0.8": 6,
-    "0.9": 7,
-    "0.10": 9,
-    "0.11": 10,
-    "0.12": 11,
-    "0.13": 11,
-    "0.14": 11,
-    "0.15": 12,
-    "0.16": 12,
-    "0.17": 13,
-}
 
 
 def replica_of(machine: Any, *stored: Entry) -> Any:
@@ -59,65 +39,15 @@ def replica_of(machine: Any, *stored: Entry) -> Any:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("release", [each for each in COMMITS if GROUP_LEVELS[each] < AUTOMATIC_LEVEL])
-def test_a_group_can_be_downgraded_until_its_feature_level_is_upgraded(
-    release: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old = code_of(release, tmp_path_factory)
-
-    def restart(with_old_code: bool) -> None:
-        plan = cluster.cluster()
-        plan.stop([process for process in plan.processes if process.role == "group"])
-        with monkeypatch.context() as patch:
-            if with_old_code:
-                patch.setenv("PYTHONPATH", str(old))
-            plan.start_all()
-
-    monkeypatch.setenv("PYTHONPATH", str(old))
-    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster, cluster.clerk() as clerk:
-        monkeypatch.delenv("PYTHONPATH")
-        for with_old_code in (False, True, False):
-            restart(with_old_code)
-            clerk.incr("restarts")
-        assert clerk.get("restarts") == b"3"
-
-        clerk.put("account", "trial", ttl=3600)
-        plan = cluster.cluster()
-        (group,) = [process for process in plan.processes if process.role == "group"]
-        while cluster.json("admin", "status")["groups"]["1"][group.address]["level"] < AUTOMATIC_LEVEL:
-            clerk.snapshot().close()  # This raises the level.
-        plan.kill(group)  # So the level is only in the log.
-        refused = run_with(old, plan.command(group))
-        advice = "start the newer version again" if release >= "0.4" else "start the version that wrote it"
-        assert refused.returncode == 1 and advice in refused.stderr
-        assert refused.stderr.count("\n") == 1, "it has logged nothing, so it has not begun to serve"
-        plan.start(group)
-        assert (clerk.ttl("account") or 0) > 3000
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize("release", ["0.3", "0.5"])
-def test_a_cluster_can_be_rolled_back_after_a_mere_start(release, tmp_path_factory, monkeypatch) -> None:
-    old = str(code_of(release, tmp_path_factory))
-    monkeypatch.setenv("PYTHONPATH", old)
+def test_the_last_release_rejects_the_directories_of_a_new_cluster(tmp_path_factory) -> None:
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
-        for code in (str(ROOT), old):
-            cluster.cluster().stop_all()
-            monkeypatch.setenv("PYTHONPATH", code)
-            cluster.up()
-
-
-@pytest.mark.processes
-def test_older_versions_reject_the_directories_of_a_new_cluster(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> None:
-    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
-        cluster.run("put", "account", "trial", "--ttl", "3600")
+        cluster.run("put", "account", "trial")
         plan = cluster.cluster()
-        plan.stop_all()
         for process in plan.processes:
-            refused = run_with(code_of("0.2", tmp_path_factory), plan.command(process))
-            assert refused.returncode == 1 and "start the version that wrote it" in refused.stderr
+            plan.kill(process)  # So the level is only in the log.
+            refused = run_with(code_of("0.17", tmp_path_factory), plan.command(process))
+            assert refused.returncode == 1 and "start the newer version again" in refused.stderr
+            assert refused.stderr.count("\n") == 1, "it has logged nothing, so it has not begun to serve"
 
 
 @pytest.mark.costly
@@ -316,12 +246,10 @@ def test_this_version_rejects_the_level_of_a_later_one(gid: int, newest: int) ->
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("release", ["0.2", "0.6"])
 def test_an_older_version_cannot_join_a_group_whose_level_it_does_not_support(
-    release: str, tmp_path_factory: pytest.TempPathFactory, tmp_path: Path
+    tmp_path_factory: pytest.TempPathFactory, tmp_path: Path
 ) -> None:
-    """It might get the level in a snapshot, in which 0.2 would not notice it."""
-    environment = os.environ | {"PYTHONPATH": str(code_of(release, tmp_path_factory))}
+    environment = os.environ | {"PYTHONPATH": str(code_of("0.17", tmp_path_factory))}
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
         cluster.run("put", "account", "trial", "--ttl", "3600")
         address = f"127.0.0.1:{free_port_base(1)}"

@@ -122,7 +122,7 @@ def group_levels(status):
 @pytest.mark.processes
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("replicas_from_nursery")
-@pytest.mark.parametrize("release", ["0.7.1", "0.8", "0.11", "0.12", "0.13", "0.14", "0.15", "0.16", "0.17"])
+@pytest.mark.parametrize("release", ["0.17"])
 def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_path_factory):
     new = dict(os.environ)
     old_code = code_of(release, tmp_path_factory)
@@ -167,7 +167,7 @@ def test_the_level_rises_only_on_request_after_an_upgrade_a_rollback_and_another
     tmp_path, tmp_path_factory
 ):
     new = dict(os.environ)
-    old = new | {"PYTHONPATH": str(code_of("0.14", tmp_path_factory))}
+    old = new | {"PYTHONPATH": str(code_of("0.17", tmp_path_factory))}
     with ExitStack() as stack:
         nodes = Nodes(tmp_path, stack)
         nodes.found(old)

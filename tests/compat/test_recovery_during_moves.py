@@ -1,4 +1,4 @@
-"""A recovery restarts the copy at a target of 0.11, which does not know that its source can be recovered."""
+"""A recovery restarts the copy at a target of 0.17."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.processes
 PAIRS = {b"k%04d" % n: b"%04d" % n * 250 for n in range(3000)}
 
 
-def test_a_source_that_is_recovered_during_a_move_to_0_11_keeps_every_key_of_its_survivor(
+def test_a_source_that_is_recovered_during_a_move_to_0_17_keeps_every_key_of_its_survivor(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def write(pairs: dict[bytes, bytes]) -> None:
@@ -31,10 +31,10 @@ def test_a_source_that_is_recovered_during_a_move_to_0_11_keeps_every_key_of_its
     def states(gid: int) -> set[str | None]:
         return {each["shards"].get("1", {}).get("state") for each in replicas(gid)}
 
-    monkeypatch.setenv("PYTHONPATH", str(code_of("0.11", tmp_path_factory)))
+    monkeypatch.setenv("PYTHONPATH", str(code_of("0.17", tmp_path_factory)))
     with LiveCluster(shards=1, controllers=1) as cluster, cluster.clerk() as clerk:
         monkeypatch.delenv("PYTHONPATH")
-        wait_for_levels(cluster, {"1": {10}, "2": {10}})
+        wait_for_levels(cluster, {"1": {13}, "2": {13}})
         upgrade(cluster, {(1, 0), (1, 1), (1, 2)})
         write(PAIRS)
         cluster.run("admin", "move-rate", "0.1")
@@ -60,6 +60,6 @@ def test_a_source_that_is_recovered_during_a_move_to_0_11_keeps_every_key_of_its
         cluster.run("admin", "move-rate", "0")
         until(lambda: states(2) == {"SERVING"} and states(1) == {None}, seconds=30)
         assert dict(clerk.scan()) == PAIRS | later
-        assert {each["level"] for gid in (1, 2) for each in replicas(gid)} == {10}, (
+        assert {each["level"] for gid in (1, 2) for each in replicas(gid)} == {13}, (
             "a rollback is still possible"
         )

@@ -1,6 +1,4 @@
-"""A cluster from the Kubernetes manifests of 0.3 can switch to the current ones, whose host names are
-different.
-"""
+"""An upgrade can change the host names of a cluster, as a switch between Kubernetes manifests does."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ OLD_HOST, NEW_HOST = "localhost", "127.0.0.1"
 def test_pods_restart_one_by_one_with_new_names(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    old, secret, base = code_of("0.3", tmp_path_factory), tmp_path / "secret", free_port_base(4)
+    old, secret, base = code_of("0.17", tmp_path_factory), tmp_path / "secret", free_port_base(4)
     write_secrets(secret, [fresh_secret()])
     ports = {"controller": [base], "group": [base + 1, base + 2, base + 3]}
     running: dict[int, subprocess.Popen[bytes]] = {}

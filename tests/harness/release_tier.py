@@ -7,10 +7,7 @@ product. Each pattern matches the beginning of a test's id, without "tests/".
 import re
 
 PATTERNS = (
-    # The releases between the oldest one and the latest ones.
-    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.([3-9]|1[0-6])",
-    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.(8|1[1-6])",
-    r"compat/test_node_upgrade.py::test_the_level_rises_only_on_request",
+    # The data of the releases between the oldest one and the latest ones.
     r"compat/test_stored.py::\w+\[(5ca526b|4a9a316e|c269794b|cb076a02|cf24db20|f1bc35a4|3329b5ff|b30707a8)\]",
     r"compat/test_stored.py::\w+\[(b8cb57b1|70cce959|2b66a464|e72f703f)\]",
     # Further variants of a procedure with real processes.

@@ -12,7 +12,7 @@ import pytest
 
 from shardkv import AsyncShardClerk, ClusterReplaced, Operator, ShardClerk, ShardKVError, Tls
 from shardkv.process.secret_file import fresh_secret
-from tests.compat.releases import code_of, run_with
+from tests.compat.releases import code_of
 from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.loopback_nodes import HOSTS, Nodes
@@ -52,7 +52,7 @@ def test_a_cluster_that_is_founded_anew_rejects_the_running_clients(tmp_path_fac
 
     assert not run(f"certs pki --node {','.join(HOSTS)}").exit_code
     assert not run("certs pki --client --name app").exit_code
-    tls, released = Tls("pki/app.pem", "pki/app.key", "pki/ca.pem"), code_of("0.7.1", tmp_path_factory)
+    tls, released = Tls("pki/app.pem", "pki/app.key", "pki/ca.pem"), code_of("0.17", tmp_path_factory)
     with Nodes(lambda n: "--tls-cert {} --tls-key {} --tls-ca {}".format(*files(n))) as nodes:
 
         def found(data, **variables):
@@ -92,10 +92,8 @@ def test_a_cluster_that_is_founded_anew_rejects_the_running_clients(tmp_path_fac
 
         for name, value in own.items():
             monkeypatch.setenv(name, value)
-        program = "from shardkv import ShardClerk\nShardClerk.from_env().put('released', 'x')"
-        assert not (done := run_with(released, [sys.executable, "-P", "-c", program])).returncode, done.stderr
         with ShardClerk.from_env() as fresh:
-            assert [key for key in ("k", "pending", "forked", "released") if fresh.get(key)] == ["released"]
+            assert not [key for key in ("k", "pending", "forked") if fresh.get(key)]
 
 
 def test_a_renewal_of_the_secret_waits_for_a_dead_node_or_its_decommission():

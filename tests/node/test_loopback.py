@@ -98,7 +98,7 @@ def test_nodes_with_a_secret(tmp_path_factory):
         assert_fails(f"get k --controllers {addresses[0]}", "needs a login")
         assert_fails(f"put k {'v' * 101} {login}", "ValueTooLarge")
         old = run_with(
-            code_of("0.3", tmp_path_factory), [sys.executable, "-P", "-c", OLD_CLERK, addresses[2], token]
+            code_of("0.17", tmp_path_factory), [sys.executable, "-P", "-c", OLD_CLERK, addresses[2], token]
         )
         assert old.returncode == 0, old.stderr
         newcomer = f"node --config node.toml --address 127.0.0.1 --port {spare.split(':')[1]} --data new"
