@@ -5,7 +5,8 @@ addition, run this command, which adds the new facts to the list and never remov
 
     python -m tests.compat.surface --add
 
-File formats are not in the list: `test_stored.py` has the data that must open.
+The list has only what the manual shows. `test_stored.py` pins the file formats, and `test_messages.py` the
+protobuf messages that are internal.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import EnumType
 from importlib.resources import files
@@ -39,14 +40,9 @@ from shardkv.testing import SHARDKV
 from tests.check.sources import PACKAGES, ROOT
 
 LIST = Path(__file__).with_name("surface.txt")
-# Applications import these modules. `client` exists only in a checkout.
-MODULES = (
-    "shardkv",
-    "client",
-    "shardkv.frames",
-    "shardkv.otel",
-    "shardkv.testing",
-)
+# Applications import these modules (`docs/formats.md`).
+MODULES = ("shardkv", "shardkv.frames", "shardkv.otel", "shardkv.testing")
+PROTOBUF_MODULES = ("shardkv.kv_pb2", "shardkv.shardctrler.controller_pb2")
 # Only a slow `bench` has a timeline, and a leader shows a link only once it has measured its RTT. A replica
 # looks for a relay only if one of its calls has failed, for example because the callee was still starting.
 DEPENDS_ON_TIMING = re.compile(
@@ -98,11 +94,9 @@ def static() -> set[str]:
     facts = [fact for path in MODULES for fact in _module(path)]
     facts += (fact for clerk in (ShardClerk, AsyncShardClerk) for fact in _returned_objects(clerk))
     facts += _command(importlib.import_module("shardkv.cli.main").main, None, "shardkv")
-    for path in _sources():
-        name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        facts += (f"environment {each}" for each in re.findall(r"\bSHARDKV(?:_[A-Z]+)+\b", path.read_text()))
-        if name.endswith("_pb2"):
-            facts += _protobuf(name if name.startswith("shardkv.") else f"shardkv.{name}")
+    facts += (fact for path in PROTOBUF_MODULES for fact in _protobuf(path))
+    shown = _variables([ROOT / "README.md", *ROOT.glob("docs/*.md")])
+    facts += (f"environment {each}" for each in shown & _variables(_sources()))
     facts += _proxy_routes()
     facts += _proxy_parameters()
     facts += _url_options({fact for fact in facts if fact.startswith("environment ")})
@@ -140,6 +134,10 @@ def running() -> set[str]:
         finally:
             run("down")
     return {_tidy(fact) for fact in facts if not DEPENDS_ON_TIMING.search(fact.strip())}
+
+
+def _variables(files: Iterable[Path]) -> set[str]:
+    return {name for file in files for name in re.findall(r"\bSHARDKV(?:_[A-Z]+)+\b", file.read_text())}
 
 
 def _tidy(fact: str) -> str:

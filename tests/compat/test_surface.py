@@ -1,11 +1,11 @@
-"""A program that worked with an earlier release keeps working: nothing leaves the public surface
-(`docs/formats.md`).
-"""
+"""A program that follows the manual keeps working: nothing leaves the public surface (`docs/formats.md`)."""
 
 from __future__ import annotations
 
 import pytest
 
+import client
+import shardkv
 from tests.compat import surface
 
 FROM_A_CLUSTER = ("json ", "metric ", "http ", "redis ")
@@ -30,6 +30,11 @@ def test_nothing_that_programs_use_was_removed() -> None:
 @pytest.mark.processes
 def test_nothing_that_a_cluster_shows_was_removed() -> None:
     compare(surface.running(), from_a_cluster=True)
+
+
+def test_the_package_client_of_a_checkout_has_the_same_names() -> None:
+    names = [name for name in shardkv.__all__ if not name.startswith("_")]
+    assert [name for name in names if getattr(client, name, None) is not getattr(shardkv, name)] == []
 
 
 def test_what_counts_as_a_break() -> None:
