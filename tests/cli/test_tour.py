@@ -13,11 +13,11 @@ import pytest
 
 from shardkv.process.local_cluster import Cluster, free_port_base
 from shardkv.testing import SHARDKV
-from tests.check.sources import ROOT
+from tests.check.sources import MANUAL
 
 pytestmark = pytest.mark.processes
 
-README = (ROOT / "README.md").read_text()
+README = (MANUAL / "README.md").read_text()
 
 
 def block(language: str, port: int) -> str:

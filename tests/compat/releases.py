@@ -1,4 +1,4 @@
-"""The code of the last release, taken from the history of this repository.
+"""The code and manual of the last release, taken from the history of this repository.
 
 Run as a program, it prints that release's commit, with which `make bench-guard` compares.
 """
@@ -17,7 +17,7 @@ from tests.harness import nursery
 
 # Only the last release is a supported peer. What earlier ones have stored is in `stored/`.
 LAST_RELEASE, LAST_COMMIT = "0.17", "7331058d"
-PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
+PATHS = ("wire", "raft", "shardctrler", "client", "shardkv", "README.md", "docs", "examples")
 
 
 def code_of(release: str, factory: pytest.TempPathFactory) -> Path:
@@ -27,9 +27,7 @@ def code_of(release: str, factory: pytest.TempPathFactory) -> Path:
     base = factory.getbasetemp()
     directory = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / f"release-{commit}"
     if not directory.exists():
-        archive = subprocess.run(
-            ["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, timeout=60
-        )
+        archive = subprocess.run(["git", "archive", commit, *PATHS], cwd=ROOT, capture_output=True, timeout=60)
         if archive.returncode:
             pytest.skip(f"this checkout lacks the history with {commit}: `git fetch --unshallow` brings it")
         unpacked = factory.mktemp("release")

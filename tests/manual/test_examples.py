@@ -19,11 +19,11 @@ import pytest
 from shardkv import ShardClerk
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ThrowawayCluster
-from tests.check.sources import ROOT
+from tests.check.sources import MANUAL, ROOT
 from tests.helpers.redis_proxy import redis_proxy, wait_until_listening
 from tests.helpers.waiting import until
 
-EXAMPLES = ROOT / "examples"
+EXAMPLES = MANUAL / "examples"
 SERVICE = EXAMPLES / "fastapi_service.py"
 JEDI_PROGRAM = """
 import sys

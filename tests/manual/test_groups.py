@@ -13,7 +13,7 @@ import pytest
 
 from shardkv.process.local_cluster import Cluster
 from tests.check.shell_blocks import open_shell, shell_blocks
-from tests.check.sources import ROOT
+from tests.check.sources import MANUAL
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
 
@@ -49,7 +49,7 @@ def test_the_session_on_a_local_cluster_prints_what_the_page_shows(tmp_path):
 
 @pytest.mark.processes
 def test_the_program_moves_a_shard_drains_a_group_and_joins_it_again(tmp_path):
-    page = (ROOT / "docs/groups.md").read_text()
+    page = (MANUAL / "docs/groups.md").read_text()
     program, shown = re.findall(r"(?ms)^```(?:python|text)\n(.*?)^```$", page)
     with open_shell(tmp_path) as shell:
         shell.type("shardkv up --detach && shardkv put A first && shardkv put z last")

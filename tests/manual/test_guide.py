@@ -23,12 +23,13 @@ from google.protobuf import json_format, message_factory
 
 from shardkv import ClerkClosed, ShardClerk, kv_pb2, kv_pb2_grpc
 from shardkv.testing import ThrowawayCluster
+from tests.check.sources import MANUAL
 from tests.helpers.redis_proxy import redis_proxy
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = MANUAL / "docs"
 GRPCURL = re.compile(
     r"^\$ grpcurl -plaintext -d '([^']+)'[\s\\]+\S+ shardkv\.shardkv\.KV/(\w+)\n(\{\n.*?^\})", re.M | re.S
 )

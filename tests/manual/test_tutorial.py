@@ -16,7 +16,7 @@ import pytest
 
 from shardkv import ShardClerk
 from shardkv.process.local_cluster import Cluster, free_port_base
-from tests.check.sources import ROOT
+from tests.check.sources import MANUAL
 
 pytestmark = pytest.mark.processes
 
@@ -78,7 +78,7 @@ def wait_for_new_orders(clerk: ShardClerk) -> None:
 @pytest.mark.timeout(300)
 def test_the_tutorial_runs_as_printed(tmp_path: Path) -> None:
     port = free_port_base(12)
-    page = (ROOT / "docs/tutorial.md").read_text()
+    page = (MANUAL / "docs/tutorial.md").read_text()
     page = page.replace("shardkv up --detach", f"shardkv up --detach --port {port}", 1)
     page = re.sub(r":740(\d)", lambda found: f":{port + int(found[1])}", page)
     outputs, is_open = list[str](), False
