@@ -96,7 +96,7 @@ class CorruptLog(StorageError):
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
         self.detail = f"corrupt at byte {offset}: {reason}"
-        self.finding = f"{file}: {self.detail}"  # Controllers before 0.12 parse this sentence.
+        self.finding = f"{file}: {self.detail}"
         super().__init__(
             f"{self.finding}. The replica may have lost votes or entries. Move its data directory away, start "
             "the replica on an empty directory with its usual command, and add it again with "

@@ -379,7 +379,7 @@ class ControllerClient:
     async def preview(self, request: pb.AdminRequest, timeout: float) -> pb.PreviewReply:
         """What a join, leave or rebalance would do. This changes nothing.
 
-        Raises AccessDenied, ControllerUnavailable, or BadQuery if the controllers are older than 0.17.
+        Raises AccessDenied, ControllerUnavailable.
         """
         request.wait_ms = _as_wait_ms(timeout)
         return pb.PreviewReply.FromString(await self.call("ctl.preview", request, timeout, attempt=timeout))
@@ -466,7 +466,6 @@ class ControllerClient:
         prefetch(self._dialer, (address for group in groups for address in group.addresses))
 
     async def _query_without_shards(self, timeout: float) -> pb.Config:
-        """Controllers up to version 0.9 send the shards nevertheless."""
         request = pb.QueryRequest(latest=True, without_shards=True)
         return pb.Config.FromString(await self.call("ctl.query", request, timeout))
 
@@ -538,7 +537,7 @@ class ControllerClient:
         self.cluster, self.max_move_rate = reply.cluster, reply.max_move_rate
         if reply.may_be_outdated:
             self._try_next(reply.voters)
-        elif reply.num:  # Before its first configuration, an older controller does not have the membership.
+        elif reply.num:  # Before its first configuration, a controller may not have the membership.
             self._adopt_founding(self._leader.address)
             self.address_list.update(reply.controllers or reply.voters, have_moved=bool(reply.controllers))
             self._leader.choose_among(self.addresses)
@@ -681,7 +680,7 @@ class ControllerClient:
         """The users with their verifiers, the quotas, the settings and the map, for a backup. Keep it secret.
 
         `who` is this client's login, with which the reply is encrypted, or None with TLS. Raises AccessDenied,
-        BadQuery (an older controller has no such call), ControllerUnavailable.
+        BadQuery, ControllerUnavailable.
         """
         key = os.urandom(32)
         sealed = sealed_verifier(key, who) if who is not None else b""

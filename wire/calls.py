@@ -131,10 +131,9 @@ REJECTS_LOGIN = "rejects the login"
 # The start of the text of a `Code.BUSY` from a replica that has more work than it can do in time.
 OVERLOADED = "overloaded: "
 
-# A payload of `kv.status` that makes the group skip measuring its shards. Older groups ignore it.
+# A payload of `kv.status` that makes the group skip measuring its shards.
 WITHOUT_SIZES = b"without sizes"
 # A payload of `kv.status`, alone or after WITHOUT_SIZES, that requests a brief status (`brief_status.py`).
-# Groups before 0.10 read it as an empty list of key prefixes, and send the full status.
 BRIEF = b"[]"
 
 
@@ -382,7 +381,6 @@ TABLE = (
     Call("ctl.users", ServerKind.CONTROLLER, Permission.ADMIN),
     # A group calls it to change its own addresses.
     Call("ctl.admin", ServerKind.CONTROLLER, Permission.ADMIN, nodes_too=True),
-    # It is a call of its own, because an older controller would ignore a new field, and make the change.
     Call("ctl.preview", ServerKind.CONTROLLER, Permission.ADMIN),
     Call("ctl.accounts", ServerKind.CONTROLLER, Permission.NODE, is_background=True),
     Call("ctl.claim", ServerKind.CONTROLLER, Permission.NODE),  # A group registers only its own incarnation.

@@ -56,12 +56,12 @@ class ShardStatus(Document):
     state: str = ""  # The name of an `ownership.State`, RESTORING or RECOVERING.
     restoring: str = ""  # The name of the restore lock.
     epoch: int = 0
-    # The boundaries of a served or frozen shard, in hex. Servers before 0.11 send none.
+    # The boundaries of a served or frozen shard, in hex.
     start: HexBytes = ""
     end: HexBytes = ""
     waiting: int = 0  # The number of map changes and session copies that are pending for the shard.
-    queued_peers: list[int] | None = None  # The other groups in those changes. Releases up to 0.10 send none.
     has_skipped_keys: bool = False  # After a recovery, the copy lacks the data of some or all of its keys.
+    queued_peers: list[int] = []  # The other groups in those changes.
     reads: int = 0
     writes: int = 0
     # Only a leader measures the size. While `partial` is set, the values are lower bounds.
@@ -75,9 +75,9 @@ class ShardStatus(Document):
     copied_bytes: int = 0
     copied_seconds: float = 0.0
     left_bytes: int = 0
-    bytes_per_second: int | None = None  # It is 0 until the rate is known. Older servers send none.
+    bytes_per_second: int = 0  # It is 0 until the rate is known.
     seconds_left: float | None = None
-    # For a stuck migration, these give its age, a message, and a code. Older servers send no code.
+    # For a stuck migration, these give its age, a message, and a code.
     stuck_seconds: float = 0.0
     why: str = ""
     reason: str = ""
@@ -217,8 +217,7 @@ class Damage(Document):
     state_lost: bool = False
     leader: int = 0
     alone: bool = False  # The replica is the only voter.
-    # The replica's log can continue a state that has applied this entry. Releases up to 0.15 send none.
-    log_base: int | None = None
+    log_base: int = 0  # The replica's log can continue a state that has applied this entry.
     refused: str = ""  # Why the leader's snapshot cannot be installed.
     repairing_from: int = 0
     percent: int | None = None  # It is set while a snapshot arrives.
@@ -235,7 +234,7 @@ class BackupStatus(Document):
     age_ms: int = 0  # The age of the latest success. Without one, the time since one was first expected.
     period_ms: int = 0  # The interval at which the archiver should succeed, or 0 if nothing is expected.
     period_age_ms: int | None = None  # The time since `period_ms` was last announced.
-    until_ms: TimeMs = 0  # The time that the latest success has reached. Releases up to 0.10 do not report it.
+    until_ms: TimeMs = 0  # The time that the latest success has reached.
     unfinished_groups: list[int] = []  # The archive then lacked the ends of these groups' logs.
 
     @property
@@ -427,7 +426,7 @@ class NodeReport(Document):
     # The Kubernetes pod that runs the node, if any.
     pod: str = ""
     namespace: str = ""
-    can_pause: bool = False  # It stops replicas for `recover`. A node before 0.9 must itself be stopped.
+    can_pause: bool = False  # It is always sent as true, because commands of 0.17 read it. Delete in 0.19.
     login: list[str] | None = None  # The options with which a command logs in as this node.
     is_recovering: bool = False  # The controllers reply, but wait for `rebuild-map`.
     lacks_space: bool = False  # The free space of its disk is below the reserve.
@@ -461,13 +460,13 @@ class ReplicaStatus(Document):
     applied_index: int = 0
     replay_entries: int = 0  # This many entries from before the replica's start remain to be applied again.
     last_index: int = 0
-    last_term: int | None = None
+    last_term: int = 0
     log_bytes: int = 0
     backlog_bytes: int = 0
     members: Members = Members()
     lost_replicas: list[int] = []  # `shardkv recover` has removed these voters.
     silent_followers: list[int] = []  # The leader has had no reply from these for an election timeout.
-    pace: PaceStatus | None = None  # Releases before 0.9 send none.
+    pace: PaceStatus | None = None
 
     # ---- Storage
     space: str = "ENOUGH"  # ENOUGH, LOW or FULL.
@@ -498,7 +497,7 @@ class ReplicaStatus(Document):
     knows_users: bool = True
     knows_processes: bool = False
     users_version: int | None = None
-    revoked_certificates: int | None = None  # How many it rejects. It is None if it is too old to check.
+    revoked_certificates: int = 0  # How many it rejects.
     latency: dict[str, list[int]] = {}  # Histograms for "reads" and "writes".
     config_num: int = 0
 
@@ -511,7 +510,7 @@ class ReplicaStatus(Document):
     incarnation: Hex | None = ""  # A replica sends null until it has applied its log, which reads as "".
     joined: int = 0  # The configuration of the group's last join.
     level: int = 0
-    limits: SizeLimits = SizeLimits()  # Releases before 0.4 send none.
+    limits: SizeLimits = SizeLimits()
     operations: int = 0
     shards: dict[int, ShardStatus] = {}
     brief: BriefShards = BriefShards()  # It is empty in a full status.
@@ -557,9 +556,7 @@ class ReplicaStatus(Document):
 
     @property
     def log_position(self) -> tuple[int, int]:
-        """Orders logs as Raft's election restriction does. Older releases do not report their last entry."""
-        if self.last_term is None:
-            return self.term, self.last_index or self.applied_index
+        """Orders logs as Raft's election restriction does."""
         return self.last_term, self.last_index
 
     @property

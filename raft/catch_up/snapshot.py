@@ -106,7 +106,7 @@ def next_chunk_size(size: int, delay: float) -> int:
     """Return the next chunk's size, after a chunk of `size` took `delay` seconds longer than the minimum RTT.
 
     With a long RTT, small chunks would waste most of the time waiting. On a narrow link, a large chunk would
-    delay all other messages, and a follower before 0.8 sends no receipts that prevent its retransmission.
+    delay all other messages.
     """
     if delay < GROW_BELOW_SECONDS:
         return 2 * size

@@ -10,7 +10,6 @@ stays where it is if all have the same handicaps. A handicap never prevents a re
 leading, because it may be the only one that can win an election. A replica that is closed to clients merely
 campaigns after the others (`elections.py`).
 
-A replica of a release before 0.10 does not report that it is closed to clients, and so counts as open.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class Membership:
     (`raft/membership/recover.py`) to their last incarnations, or to 0 if unknown.
 
     `is_recovering` means that such a recovery may have lost committed entries, and that the group has yet to
-    deal with that. Raft only passes it on. A leader before 0.12 ignores it, and its next change drops it.
+    deal with that. Raft only passes it on.
     `unproven` lasts as long. It has the group's notes on entries that perhaps only the recovery has committed.
     """
 

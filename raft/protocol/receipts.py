@@ -39,7 +39,7 @@ def on_arriving(raft: RaftState, sender: NodeId, term: Term) -> None:
 
 
 def receipt(raft: RaftState) -> AppendReply:
-    """Return a receipt. To a leader before 0.8 it is a stale reply, which also counts only for CheckQuorum."""
+    """Return a receipt. It counts only for CheckQuorum."""
     return AppendReply(
         success=True,
         match_index=0,

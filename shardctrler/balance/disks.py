@@ -28,7 +28,7 @@ class Disk:
 
 
 class DiskUsage:
-    """Compares the disks of groups. Groups of older releases report none."""
+    """Compares the disks of groups."""
 
     def __init__(
         self, disks: Mapping[Gid, Sequence[Disk]], sizes: Mapping[Gid, int], moved: Mapping[Gid, int]

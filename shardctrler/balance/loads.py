@@ -27,7 +27,7 @@ class ShardLoad:
     middle: bytes = b""  # The key below which half of the bytes lie. It is empty if unknown.
     # A change of the shard is pending at its group, and another one would queue behind it.
     has_pending_change: bool = False
-    # Its keys ascend, but most are deleted or expire again. A group of 0.8 or earlier does not report this.
+    # Its keys ascend, but most are deleted or expire again.
     loses_keys: bool = False
 
 

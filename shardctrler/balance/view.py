@@ -149,7 +149,7 @@ class ClusterView:
         return self.size[gid] / self.capacity[gid]
 
     def used_share(self, gid: Gid) -> float:
-        """See `DiskUsage.used_share`. A group of an older release reports only whether it is low on space."""
+        """See `DiskUsage.used_share`. Without a report of its disks, a group is either full or empty."""
         share = self.disks.used_share(gid)
         return float(self.newest[gid].low_on_space) if share is None else share
 

@@ -52,7 +52,7 @@ def partners_of(statuses: Iterable[ReplicaStatus], with_targets: bool = True) ->
     """
     shards = [shard for status in statuses for shard in status.shards.values()]
     running = {shard.peer for shard in shards if shard.peer and (with_targets or shard.state == "PULLING")}
-    return running | {gid for shard in shards for gid in shard.queued_peers or () if gid}
+    return running | {gid for shard in shards for gid in shard.queued_peers if gid}
 
 
 async def poll_groups(dialer: Dialer, groups: Iterable[Group]) -> dict[Gid, ReplicaStatus]:

@@ -43,6 +43,5 @@ async def _is_link_working(dialer: Dialer, one: str, other: str, timeout: float)
 
     codes = set(await asyncio.gather(probe(one, other), probe(other, one)))
     # RETRY is a source's report that its call has failed. STOPPED means that the source itself has not replied,
-    # so the other direction must do. Releases before 0.11 reject the probe with other codes, and pass, because
-    # their upgrade needs `can-stop`.
+    # so the other direction must do.
     return Code.RETRY not in codes and codes != {Code.STOPPED}

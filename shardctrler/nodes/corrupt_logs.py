@@ -14,7 +14,6 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes import legacy
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.shard_map import Gid
 
@@ -39,9 +38,7 @@ class CorruptLogFinding:
 
 def corruption_of(local: pb.LocalReplica | None) -> pb.LogCorruption | None:
     """What a node reports about a replica's log, or None if the log is not to blame."""
-    if local is None:
-        return None
-    return local.corrupt_log if local.HasField("corrupt_log") else legacy.log_corruption(local.failure)
+    return local.corrupt_log if local is not None and local.HasField("corrupt_log") else None
 
 
 def describe_corrupt_log(local: pb.LocalReplica | None) -> str:
@@ -55,10 +52,7 @@ def find_corrupt_logs(listed: pb.NodeList, history: Iterable[pb.NodeEvent]) -> l
     running = {each.replica for node in listed.nodes for each in node.replicas if each.state in RUNNING}
     findings = _read_records(history, running)
     for node in listed.nodes:
-        # Controllers up to 0.11 report only a node's problems, which they word like records.
-        problems = (pb.NodeEvent(reason=text) for text in node.problems)
-        reported = _reported_findings(node) or _read_records(problems, running)
-        for number, finding in reported.items():
+        for number, finding in _reported_findings(node).items():
             findings.setdefault(number, finding)
     return list(findings.values())
 

@@ -1,7 +1,7 @@
 """The lines in which the planner says what it is doing, and what it waits for. Pure.
 
 A line is a text for people, with typed fields for programs. A `NodeList` has the texts in `doing` and `waits`,
-where released commands expect them, and the fields in two lists of the same lengths.
+and the fields in two lists of the same lengths.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 from typing import Self
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes import legacy
 from shardkv.shardctrler.shard_map import Gid
 
 LineKind = pb.LineFields.Kind
@@ -42,12 +41,12 @@ def add_lines(listed: pb.NodeList, doing: Sequence[PlannerLine], waits: Sequence
 
 
 def doing_of(listed: pb.NodeList) -> list[PlannerLine]:
-    """The changes in progress, from a reply of any release."""
+    """The changes in progress."""
     return _decode(listed.doing, listed.doing_fields)
 
 
 def waits_of(listed: pb.NodeList) -> list[PlannerLine]:
-    """What the planner cannot do now and why, from a reply of any release."""
+    """What the planner cannot do now and why."""
     return _decode(listed.waits, listed.wait_fields)
 
 
@@ -57,13 +56,7 @@ def _fields_of(line: PlannerLine) -> pb.LineFields:
 
 
 def _decode(texts: Sequence[str], all_fields: Sequence[pb.LineFields]) -> list[PlannerLine]:
-    if len(all_fields) != len(texts):
-        return [parse_legacy_line(text) for text in texts]
     return [
         PlannerLine(text, fields.gids, fields.kind, fields.short_text)
-        for text, fields in zip(texts, all_fields, strict=True)
+        for text, fields in zip(texts, all_fields, strict=False)
     ]
-
-
-def parse_legacy_line(text: str) -> PlannerLine:
-    return PlannerLine(text, *legacy.line_fields(text))

@@ -1,7 +1,7 @@
 """The problems that the controllers report for a node. Pure.
 
-A problem is a text for people, with a kind for programs. A `NodeStatus` has the texts in `problems`, where
-released commands expect them, and the kinds in a list of the same length.
+A problem is a text for people, with a kind for programs. A `NodeStatus` has the texts in `problems`, and the
+kinds in a list of the same length.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import Self
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes import legacy
 
 NodeProblemKind = pb.NodeStatus.ProblemKind
 
@@ -26,7 +25,5 @@ class NodeProblem(str):
 
 
 def problems_of(status: pb.NodeStatus) -> list[NodeProblem]:
-    """The problems of a node, from a reply of any release."""
-    if len(status.problem_kinds) != len(status.problems):
-        return [NodeProblem(text, legacy.problem_kind(text)) for text in status.problems]
+    """The problems of a node, each with its kind."""
     return list(map(NodeProblem, status.problems, status.problem_kinds))

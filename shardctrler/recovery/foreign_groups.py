@@ -27,16 +27,14 @@ from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes.bookkeeping import stop_leftovers
-from shardkv.shardctrler.recovery.reassignment import Reassignment, too_old
+from shardkv.shardctrler.recovery.reassignment import Reassignment
 from shardkv.shardctrler.recovery.rebuild import describe_rebuild, pending_migrations, plan_with_reassignment
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.attempts import attempt
 from shardkv.wire.rpc.lookups import unanswered_lookup
 from shardkv.wire.rpc.retries import CallResult, call_once
-from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.sealing import Sealing
 from shardkv.wire.status import ForeignGroup
 from shardkv.wire.util.text import plural
@@ -193,7 +191,6 @@ class ForeignGroups:
                 self._check_all_replied(message, request.data_is_lost)
             if not request.data_is_lost:
                 _check_sources_replied(reports, self._machine.config.num if self._machine.in_doubt else 1)
-            await check_replicas(self._dialer, reassignment)
         except AdminRejection as rejected:
             lines = [f"{addresses} {reason}" for addresses, reason in sorted(missing.items())]
             is_settling = bool(missing) or rejected.kind in INCOMPLETE_SURVEY
@@ -332,20 +329,6 @@ async def fetch_holdings(dialer: Dialer, addresses: Iterable[str]) -> pb.Holding
         except (Unreachable, ValueError, DecodeError) as error:
             reason = str(error)
     return f"{REJECTS_LOGIN}: {rejection}" if rejection else f"does not answer: {reason}"
-
-
-async def check_replicas(dialer: Dialer, reassignment: Reassignment) -> None:
-    """Raises AdminRejection if a replica is too old for the reassignment, before any feature level rises.
-
-    The holdings show only the version of the one replica that has replied.
-    """
-    replicas = [
-        (each.group.gid, address) for each in reassignment.below_level() for address in each.group.addresses
-    ]
-    polls = (fetch_status(dialer, address, "kv.status", CALL_TIMEOUT_SECONDS) for _, address in replicas)
-    for (gid, _), status in zip(replicas, await asyncio.gather(*polls), strict=True):
-        if status is not None and status.knows_level < Feature.REASSIGNMENTS.level:
-            raise too_old(gid)
 
 
 async def halt_groups(dialer: Dialer, reassignment: Reassignment, has_halted: bool) -> None:

@@ -37,7 +37,6 @@ from shardkv.shardctrler.recovery.foreign_groups import (
     NOTHING_TO_REBUILD,
     as_json,
     check_lookups,
-    check_replicas,
     fetch_holdings,
     halt_groups,
     plan_digest,
@@ -292,7 +291,6 @@ class GroupLossRecovery:
                 "and does not reply. Start it. If its disks are gone, or `leave` had reported it as no longer "
                 f"needed, run `shardkv admin leave {named} --data-is-lost`",
             )
-        await check_replicas(self._dialer, reassignment)
         return _Proposal(loss, reassignment, lines, ranges, plan.returnable(reassignment))
 
     def _is_awaited_by_planner(self, lost: set[Join]) -> bool:

@@ -74,10 +74,7 @@ class Reassignment:
         next_shard: ShardId,
         default_owner: Gid,
     ) -> None:
-        """`mapped` are the shards that the map would have otherwise, and `num` is the new configuration.
-
-        Raises AdminRejection if a group is too old to report its copies.
-        """
+        """`mapped` are the shards that the map would have otherwise, and `num` is the new configuration."""
         self._found, self._num, self._default_owner = found, num, default_owner
         self._mapped = {shard.start: shard for shard in mapped if shard.id}
         self._new_ids = count(next_shard)
@@ -91,8 +88,6 @@ class Reassignment:
         disputed_keys = KeyRanges.of(disputed)
         spans = [span for span, _ in components if disputed_keys.overlaps(*span)]
         self.keys = KeyRanges.of(spans)
-        if spans:
-            _check_versions(found)
         copies = [
             _Copy(holdings.group.gid, each) for holdings in found for each in holdings.held if each.is_complete
         ]
@@ -216,26 +211,6 @@ def _describe(shard: Shard) -> str:
 
 def describe_kept(shard: Shard) -> str:
     return f"{_describe(shard)} stays at group {shard.gid}, which still has it"
-
-
-def can_reassign(found: Iterable[pb.Holdings]) -> bool:
-    """Whether all of these groups report their copies."""
-    return all(holdings.knows_level >= Feature.REASSIGNMENTS.level for holdings in found)
-
-
-def _check_versions(found: Sequence[pb.Holdings]) -> None:
-    for holdings in found:
-        if not can_reassign([holdings]):
-            raise too_old(holdings.group.gid)
-
-
-def too_old(gid: Gid) -> AdminRejection:
-    return AdminRejection(
-        RejectionCode.UNSAFE,
-        f"some keys must be reassigned, for which group {gid} needs version {Feature.REASSIGNMENTS.release} or "
-        "later. Upgrade all servers first (docs/upgrading.md), and repeat this command, which raises the "
-        "feature levels itself",
-    )
 
 
 def _components(spans: Iterable[Span]) -> list[tuple[Span, int]]:

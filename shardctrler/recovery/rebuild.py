@@ -24,7 +24,7 @@ from itertools import pairwise
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb, group_from_pb, retention_in, shard_from_pb
 from shardkv.shardctrler.machine import ANY_INCARNATION
-from shardkv.shardctrler.recovery.reassignment import Reassignment, can_reassign, overlapping
+from shardkv.shardctrler.recovery.reassignment import Reassignment, overlapping
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import Change, Gid, Group, Move, Shard, ShardId, quote_key
 from shardkv.wire.kv.key_ranges import KeyRanges
@@ -103,7 +103,7 @@ def plan_with_reassignment(
     disputed += [span for span in unclaimed if extents.overlaps(*span)]
     reassignment = Reassignment(
         reports,
-        disputed if can_reassign(reports) else (),
+        disputed,
         [*claimed, *(Shard(0, start, end) for start, end in unclaimed)],
         num=last,
         next_shard=max([next_shard, *(holdings.last_shard + 1 for holdings in found)]),

@@ -10,13 +10,12 @@ import asyncio
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
 from shardkv.admin.spread import TOO_FEW_SHARDS, Show, SplitCandidate, split_largest
 from shardkv.observe.collecting.overview import POLL_INTERVAL_SECONDS
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.client import AdminRefused, BadQuery
+from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.even_shares import plan_by_load
 from shardkv.shardctrler.locating.whereabouts import poll_groups
@@ -64,12 +63,7 @@ class Preview:
 
     async def plan_request(self, request: pb.AdminRequest, timeout: float) -> tuple[int, str]:
         """Take the place of `ControllerClient.change`, with the same result and errors."""
-        try:
-            self._plan = plan = await self.session.controller.preview(request, timeout)
-        except BadQuery as error:
-            raise Failed(
-                f"--dry-run needs controllers of version 0.17 or later, and nothing was changed ({error})"
-            ) from None
+        self._plan = plan = await self.session.controller.preview(request, timeout)
         if plan.reply.refusal:
             raise AdminRefused(plan.reply.refusal, plan.reply.message, plan.reply.num)
         return plan.reply.num, plan.reply.message

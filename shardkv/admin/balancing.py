@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -10,7 +9,7 @@ from shardkv.wire.status import BalancerStatus, reachable
 
 
 async def query_or_set_mode(session: Session, mode: str | None, timeout: float) -> BalancerStatus:
-    """Set the mode unless it is None, and return the balancer's state. Raises ControllerUnavailable, Failed."""
+    """Set the mode unless it is None, and return the balancer's state. Raises ControllerUnavailable."""
     if mode is not None:
         await session.controller.admin(pb.AdminRequest(set_auto=pb.SetAuto(mode=mode)), timeout)
     try:
@@ -20,8 +19,4 @@ async def query_or_set_mode(session: Session, mode: str | None, timeout: float) 
     except ControllerUnavailable as error:
         raise (error if mode is None else error.after(f"the mode is now {mode}")) from None
     leader = max(statuses, key=lambda status: (status.is_leader, status.applied_index))
-    if not leader.auto:
-        raise Failed(
-            "the controllers' leader runs a version without automatic balancing: upgrade the controllers"
-        )
     return leader.auto | BalancerStatus(mode=mode or leader.auto.mode)

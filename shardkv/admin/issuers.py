@@ -46,7 +46,7 @@ class Issuers:
         # Chains are built from these CAs, whether the cluster trusts them or not.
         self._known = [each for each in known if is_authority(each)]
         # This has the names of the trusted CAs by their fingerprints. The caller's CA file may differ from the
-        # servers'. It counts only if they report none, as in 0.8.
+        # servers'. It counts only if they report none.
         self._trusted = dict(reported or names_by_fingerprint(in_ca_file))
         # The servers have accepted the caller's certificate, so they trust its issuer.
         own_chain = build_chain(own, intermediates, in_ca_file)

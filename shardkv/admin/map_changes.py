@@ -8,11 +8,9 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.repetition import is_repetition
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview
-from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused
-from shardkv.shardctrler.rejections import AdminRejection
-from shardkv.shardctrler.shard_map import Config, Shard
+from shardkv.shardctrler.shard_map import Shard
 
 
 async def submit_change(
@@ -35,7 +33,6 @@ async def submit_change(
     if request is None:
         return before, before
     try:
-        await _check_neighbours(session, request.merge, timeout)
         num, warning = await (send or session.controller.change)(request, timeout)
     except AdminRefused as rejection:
         if not await is_repetition(session, request, rejection, timeout):
@@ -46,18 +43,7 @@ async def submit_change(
         return num, num
     if warning:
         on_warning(warning)
-        await _check_logins(session, [group.gid for group in request.join.groups], timeout)
     return before or num - 1, num
-
-
-async def _check_neighbours(session: Session, merge: pb.MergeShard, timeout: float) -> None:
-    """Controllers before 0.12 ignore the second shard of a merge, so check it here too. Raises AdminRefused."""
-    if not merge.right:
-        return
-    try:
-        planner.check_neighbours(await session.controller.query(None, timeout), merge.shard, merge.right)
-    except AdminRejection as rejected:
-        raise AdminRefused(rejected.kind, str(rejected)) from None
 
 
 async def _accept_repetition(
@@ -87,15 +73,6 @@ async def _explain_repetition(
                 "--wait to wait for that"
             )
     return AdminRefused(rejection.kind, text, rejection.num)
-
-
-async def _check_logins(session: Session, gids: Collection[int], timeout: float) -> None:
-    """Fail if a new group has the wrong secret for logins between servers. Controllers before 0.4 only warn."""
-    overview = await session.overview(timeout, with_sizes=False) if gids else Overview(Config())
-    for gid in gids:
-        for address, problem in overview.login_problems(gid).items():
-            advice = overview.login_advice(address)
-            raise Failed(f"group {gid} has joined, but cannot serve: {address} {problem}. {advice}")
 
 
 def is_unfinished(overview: Overview, concerns: Callable[[Shard], bool]) -> bool:

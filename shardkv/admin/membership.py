@@ -22,13 +22,10 @@ from shardkv.observe.symptoms.login_problems import describe_rejection, has_inva
 from shardkv.observe.symptoms.replica_problems import catch_up_obstacle
 from shardkv.raft.protocol.membership import majority
 from shardkv.raft.service import QUERY_INCARNATION
-from shardkv.shardctrler.machine import RELOCATION_LEVEL
 from shardkv.wire.calls import Code, Rejection
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.status import ReplicaStatus, Statuses, reachable
-from shardkv.wire.upgrades import UPGRADE_FIRST
+from shardkv.wire.status import ReplicaStatus, Statuses
 from shardkv.wire.util.text import plural
 
 # The timeout of one request, slightly longer than the server allows for one attempt.
@@ -170,7 +167,6 @@ async def change_members(
                 return wanted, False
             if not force:
                 _check_quorum(gid, wanted.voters, replicas, number, rejections)
-                await _check_versions_if_leaving(session, gid, timeout)
             before = replace_fields(before, disks=disks)
         progress = leader.catching_up.get(number or "")
         if progress and waits_for_progress:
@@ -264,22 +260,6 @@ def _check_quorum(
             f"{plural(up, 'replies', 'reply')}: too few for a majority. {remedy}. With "
             "--force the command goes on, and the group stops serving until they run"
         )
-
-
-async def _check_versions_if_leaving(session: Session, gid: int, timeout: float) -> None:
-    """Raise Failed if the group has left, and a process is too old to find it at other addresses."""
-    if not gid or gid in (await session.controller.query_groups(timeout)).groups:
-        return
-    overview = await session.overview(timeout, with_sizes=False)
-    for other in (0, *overview.groups):
-        # The release that follows these addresses has introduced both levels.
-        needed = Feature.REASSIGNMENTS.level if other else RELOCATION_LEVEL
-        for address, status in reachable(overview.replicas(other)).items():
-            if status.knows_level < needed:
-                raise Failed(
-                    f"group {gid} has left, and {address} runs a version that would not find its new "
-                    f"replicas: {UPGRADE_FIRST}"
-                )
 
 
 async def _request_change(

@@ -42,7 +42,6 @@ from shardkv.wire.security.auth import certificate_id, common_name
 from shardkv.wire.security.certificate_chains import is_authority
 from shardkv.wire.security.certificate_checks import hosts_of
 from shardkv.wire.security.tls import Tls, summarize
-from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.text import plural
 
 
@@ -218,10 +217,8 @@ async def send_revocations(
 
 
 async def list_revocations(session: Session, timeout: float) -> list[dict[str, str]]:
-    """Describe each certificate that the cluster has revoked. Raises Failed if the controllers are too old."""
+    """Describe each certificate that the cluster has revoked."""
     accounts = await session.controller.users(timeout)
-    if "revoked" not in accounts:
-        raise Failed(f"the controllers run a version that does not check revocations: {UPGRADE_FIRST}")
     return list(accounts["revoked"])
 
 

@@ -5,7 +5,7 @@ frames itself, uses no third-party package, and imports TLS only if it is needed
 CPU, instead of 150 ms without this module.
 
 `--ready` uses a simpler protocol instead (`wire/util/ready_probe.py`), and so does `--alive` on the server's
-own machine. There, neither of them opens a TLS file, unless the server runs an older release.
+own machine. There, neither of them opens a TLS file.
 
 `run` parses only the command lines that probes use. All others fall back to the click command `health`.
 """
@@ -35,9 +35,7 @@ NO_REPLICAS, NOT_SERVING = ready_probe.NO_REPLICAS, ready_probe.NOT_SERVING
 STATUS_BY_TLS_ALERT = {"alert no application protocol": NO_REPLICAS, "alert internal error": NOT_SERVING}
 HEALTHY = (SERVING, NO_REPLICAS)
 READY, NOT_READY = "READY", "NOT_READY"  # These are the statuses of `--ready`.
-NO_READINESS = (
-    "it runs, but does not report its readiness, which needs release 0.9: use `shardkv admin node can-stop`"
-)
+NO_READINESS = "it runs, but does not report its readiness. If its release is old, upgrade it"
 STATUS_NAMES = ("UNKNOWN", SERVING, NOT_SERVING, "SERVICE_UNKNOWN")
 PATH = b"/grpc.health.v1.Health/Check"
 # The default timeout of a check, in seconds.
@@ -186,7 +184,7 @@ def _request_readiness(address: str, timeout: float, tls: SSLContext | None) -> 
     reason = _decode_readiness(reply)
     if reason is not None:
         return reason
-    # An older release just closes the connection. If the cause is another, the health check raises it.
+    # If the server cannot be reached, the health check raises the cause.
     _request_status(address, timeout, tls)
     return NO_READINESS
 

@@ -66,7 +66,6 @@ class Forwarder:
         self._readers: dict[int, ReplicaSelector] = {}  # These choose the replica for each group's reads.
         self._windows = WeakValueDictionary[tuple[str, int], SendWindow]()  # By user and group.
         self.denial = ""  # Why the controllers have just refused to send the shard map, if they have.
-        self._common_level = 0  # A feature level that every replica has reported supporting.
 
     @cached_property
     def _own_dialer(self) -> Dialer:
@@ -220,23 +219,6 @@ class Forwarder:
         router.drop_redirects_to(gid)
         router.on_unavailable(gid)
         return ""
-
-    async def all_upgraded(self, level: int) -> bool:
-        """Whether all reachable replicas of all groups support this feature level."""
-        if self._common_level >= level:
-            return True
-        await shielded(self._start_loading())
-        config = self._router.config
-        if config is None:
-            return False
-        groups = list(config.groups.values())
-        replies = await asyncio.gather(*(self._statuses_of(group.gid) for group in groups))
-        levels = [status.knows_level for statuses in replies for status in statuses]
-        lowest_level = min(levels, default=0)
-        replica_count = sum(len(group.addresses) for group in groups)
-        if len(levels) == replica_count:  # A replica that has not replied may be older, so cache only this.
-            self._common_level = lowest_level
-        return lowest_level >= level
 
     async def _statuses_of(self, gid: int) -> Statuses:
         """The statuses of a group's reachable replicas. Concurrent and recent callers share the requests."""

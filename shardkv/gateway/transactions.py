@@ -37,7 +37,6 @@ from shardkv.gateway.principal import NEEDS_TOKEN
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv import frames, transactions
-from shardkv.wire.kv.features import RELEASE_LEVELS
 from shardkv.wire.kv.frames import (
     ABANDON,
     APPEND,
@@ -65,8 +64,6 @@ Values = dict[bytes, bytes | None]
 # A status, and with CAS_FAILED the key whose expectation failed, or else the packed results if there are any.
 Outcome = tuple[int, bytes]
 
-# Servers that support this feature level know the later attempts of a transaction.
-RETRY_LEVEL = RELEASE_LEVELS["0.5"]
 # After these statuses, the transaction needs two-phase commit. VALUE_SIZE means that it is too large for one
 # operation.
 SCATTERED_STATUSES = frozenset((Status.SCATTERED, Status.ABANDONED, Status.VALUE_SIZE))
@@ -208,7 +205,7 @@ class Transaction:
     # ---- Attempts
 
     async def _attempt_without_reads(self, number: int) -> pb.TxnReply | None:
-        """Run one two-phase commit. The first has the caller's own identity, as in earlier releases."""
+        """Run one two-phase commit. The first has the caller's own identity."""
         await self._begin_commit(self.body)
         try:
             identity = self._attempt_identity(number) if number else self.identity
@@ -228,10 +225,7 @@ class Transaction:
                 return None if verdict.step == Step.RETRY else self._reply_from(verdict, pb.TxnReply())
             if error.code is not ErrorCode.CONFLICT:
                 raise
-            # An earlier release knows only the first attempt. If the caller repeated the call there, it would
-            # learn that nothing was done, although a later attempt may have committed.
-            may_retry = number > 0 or await self.gateway.forwarder.all_upgraded(RETRY_LEVEL)
-            verdict = Verdict(Step.RETRY) if may_retry else Verdict(Step.FAIL, Status.LOCKED)
+            verdict = Verdict(Step.RETRY)
         verdict = await self._agree(number, verdict)
         return None if verdict.step == Step.RETRY else self._reply_from(verdict, pb.TxnReply())
 
@@ -458,7 +452,7 @@ class Transaction:
         A part's session derives from the caller's session and its user. With a token, the group adds the user
         to the derived session. With a certificate alone, this process adds it before the derivation. So one
         user's parts have two sets of sessions, which do not deduplicate each other. Neither can change, because
-        a replica of 0.5 may get a repetition of the same call.
+        a replica of the previous release may get a repetition of the same call.
         """
         principal = self.call.principal
         # A proxy sees only tokens, but its user may send the same identity to a replica, with a certificate.

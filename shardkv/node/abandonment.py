@@ -254,7 +254,7 @@ class NoticeReceiver:
     async def _fetch_notices(
         self, address: str, replicas: Sequence[pb.Assignment]
     ) -> Sequence[pb.AbandonmentNotice]:
-        """Raises Unreachable. A node of release 0.9 rejects the call, and so has no notices."""
+        """Raises Unreachable. A node that rejects the call counts as having no notices."""
         question = pb.AbandonmentQuestion(address=self._local.node.address)
         for replica in replicas:
             question.replicas.add(

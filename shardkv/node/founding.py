@@ -21,8 +21,6 @@ from shardkv.shardctrler.nodes.state import RUNNING, changed, founding_accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
 from shardkv.wire.rpc.candidates import Candidate, by_family, candidates_of
-from shardkv.wire.rpc.resolver import is_loopback
-from shardkv.wire.util.address import split_address
 from shardkv.wire.util.text import plural
 
 CALL_SECONDS = 10.0
@@ -88,18 +86,11 @@ async def found_cluster(
     if is_reserved_name(admin):
         raise CannotFound(f"the cluster itself uses the name {admin!r}: choose another one for the admin")
     _place_controllers(founding, infos, controllers)
-    if any(map(_is_exposed, infos.values())):
+    if any(info.is_exposed for info in infos.values()):
         on_exposed()
     founding.verifier = make_verifier()
     stored = await _commit(dialer, infos, founding)
     return stored, stored == founding
-
-
-def _is_exposed(info: pb.NodeInfo) -> bool:
-    """A node of release 0.7 does not report this, and listens on its address."""
-    if info.HasField("is_exposed"):
-        return info.is_exposed
-    return not is_loopback(split_address(info.heartbeat.node.address)[0])
 
 
 def _check_founded_here(founding: pb.Founding, infos: dict[str, pb.NodeInfo]) -> None:

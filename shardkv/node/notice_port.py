@@ -3,7 +3,7 @@
 Without TLS, they are ordinary anonymous streams. Under TLS, the port's listener would reject a revoked
 certificate in the handshake. So such a stream offers a protocol of its own by ALPN (RFC 7301), and is diverted
 to a second acceptor before anything is read. That acceptor requests no certificate, serves only the two calls
-of the notices, and has its own limits. A node of release 0.9 ignores the offer, and rejects the calls.
+of the notices, and has its own limits.
 
 The asking side verifies the server like any other process does: it needs the certificate of a node of this
 cluster that is not revoked. An invitation also goes to a revoked server, whose reply decides nothing.
@@ -68,7 +68,7 @@ class _NoticeStream(ServerStream):
     async def _serve(self, method: str, payload: bytes) -> bytes:
         self._calls_left -= 1
         if self._calls_left < 0:
-            self.abort()  # A node would take a rejection for the reply of an old release, and ask no more.
+            self.abort()  # A node would take a rejection for a reply without notices, and ask no more.
             return b""
         return await self._notice_handler(method, payload)
 

@@ -1,7 +1,7 @@
 """The pipe over which a replica tells its node that it exits because its Raft log is corrupt.
 
-The exit status is 1 for any failure, and the replica's disk may take no further file. A replica of an older
-release writes nothing, and a node of an older release passes no pipe.
+The exit status is 1 for any failure, and the replica's disk may take no further file.
+After an installation, a node of the previous release starts this release's replicas, so the format is fixed.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ class ArchiveRetention:
         if request.HasField("lease"):
             position = archived_index(request.lease, self._machine.incarnation)
             self._archivers.renew(request.lease.archiver, position)
-        # An archiver begins each round like this, and up to version 0.7 has no lease.
+        # An archiver begins each round like this, which may be before its first lease has arrived.
         if request.HasField("lease") or (request.barrier and request.after >= BEYOND_ANY_LOG):
             self._record_archived()
 

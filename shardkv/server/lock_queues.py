@@ -13,7 +13,7 @@ If it is alive, it returns with its ticket and regains its place. In the same wa
 queue after a leader change or a migration. The first one to return pauses the queue, so that the others can
 arrive. An uncontended lock has no returning waiters, and so never pauses.
 
-*Outsiders* are clients that do not queue: those of earlier releases, and gRPC clients. They would never find a
+*Outsiders* are clients that do not queue, such as gRPC clients. They would never find a
 key free that passes from waiter to waiter. So now and then they get a turn together: a released key stays free
 for a moment. The leader cannot see outsiders that only wait, so it does this at a fixed interval, and more
 often after one has tried a key.
@@ -70,7 +70,7 @@ class LockQueueOptions:
     max_poll_seconds: float = 3.0
     # The pause in which waiters return to a new leader. It exceeds the longest backoff of a clerk.
     rebuild_seconds: float = 1.0
-    # The length of the outsiders' turn. Clerks of earlier releases yield to each other for the same time.
+    # The length of the outsiders' turn.
     outsiders_turn_seconds: float = 0.15
     # The outsiders' turn comes at the first release after this interval. The second interval applies instead
     # once an outsider has tried a key.

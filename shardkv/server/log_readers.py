@@ -3,8 +3,8 @@
 Each reader gets a retention lease (`raft/catch_up/retention.py`), in one of three ways:
 
 - An archiver renews its lease at every replica, with its id and its position (`backup/archiving/leases.py`).
-- Backups, and archivers up to version 0.7, send no id, so only the replica that they read from knows of them. A
-  read is taken to continue the one whose reply ended where it begins.
+- Backups send no id, so only the replica that they read from knows of them. A read is taken to continue the one
+  whose reply ended where it begins.
 - A group that has just joined may fill its log before any archiver has found it. So if a migration's source
   has readers and its target has none, the target's leader takes out a lease on their behalf.
 """

@@ -51,7 +51,7 @@ from shardkv.storage.checksums import (
     hash_tail,
     is_covered,
 )
-from shardkv.storage.database import ROCKSDICT_CONFIG, SYNC_BYTES, RocksOptions, open_database
+from shardkv.storage.database import SYNC_BYTES, RocksOptions, open_database
 from shardkv.storage.engine import View
 from shardkv.storage.tables import (
     Interrupted,
@@ -502,7 +502,7 @@ def read_manifest(data: bytes, meta: SnapshotMeta) -> list[tuple[str, FileChecks
     if len(names) != len(files):
         raise ValueError("the manifest has a file twice")
     for name, known in files:
-        if not is_covered(name) and name != ROCKSDICT_CONFIG:  # Versions up to 0.15 send that file.
+        if not is_covered(name):
             raise ValueError(f"the manifest has {name!r}, which is not a file of a checkpoint")
         if not 0 <= known.size <= MAX_FILE_BYTES:
             raise ValueError(f"in the manifest, {name} has {known.size} bytes")

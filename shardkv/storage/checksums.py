@@ -117,7 +117,7 @@ class Checksums:
 
     def __init__(self, directory: Path, files: dict[str, FileChecksum]) -> None:
         self.directory = directory
-        # The SUMS files and the snapshots of versions up to 0.15 also have a hash of `ROCKSDICT_CONFIG`.
+        # The SUMS files of versions up to 0.15 also have a hash of `ROCKSDICT_CONFIG`.
         self.files = {name: known for name, known in files.items() if is_covered(name)}
         self._save_lock = threading.Lock()
         self._expected: dict[str, FileChecksum] = {}  # For tables that are being ingested, by their tails.

@@ -143,8 +143,8 @@ def read_durable_value(directory: Path, key: bytes) -> tuple[SnapshotMeta, bytes
     if not name:
         return SnapshotMeta(0, 0), b""
     path = (directory / name).absolute()
-    # rocksdict would rewrite its file in `path`, which the scrub of a version up to 0.15 could take for
-    # corruption. So it gets a directory of its own, with links to all other files.
+    # rocksdict would rewrite its file in `path`, even to read. So it gets a directory of its own, with links to
+    # all other files.
     with TemporaryDirectory(prefix="shardkv-") as links:
         for file in path.iterdir():
             if file.name != ROCKSDICT_CONFIG:

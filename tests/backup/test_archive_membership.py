@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-from contextlib import closing, nullcontext, redirect_stdout
+from contextlib import closing, redirect_stdout
 from dataclasses import astuple
 from functools import partial, wraps
 from io import StringIO
@@ -27,7 +27,6 @@ from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
 from shardkv.backup.retention import catalog
 from shardkv.cli.commands.backup import _print_listing, _read_listing
-from shardkv.server.reports import shard_status
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.text import format_time
@@ -339,9 +338,8 @@ async def test_leftover_replicas_of_drained_groups_do_not_hold_the_archive_back(
     await site.assert_archives_new_writes()
 
 
-@pytest.mark.parametrize("is_older_server", [False, True])
 @at_site
-async def test_a_queued_change_between_other_groups_does_not_keep_a_silent_group(site, is_older_server):
+async def test_a_queued_change_between_other_groups_does_not_keep_a_silent_group(site):
     world = site.world
     await site.join_with_a_shard(3)
     await site.leave(2)
@@ -350,10 +348,9 @@ async def test_a_queued_change_between_other_groups_does_not_keep_a_silent_group
     shard = (await world.config()).lookup(b"\x01")
     await world.move(shard.id, 3 if shard.gid == 1 else 1)
     await world.split(shard.id, b"\x02", force=True)
-    with without_queued_peers() if is_older_server else nullcontext():
-        await site.write()
-        assert await site.round() != is_older_server
-    assert (await site.restored() == site.keys) != is_older_server
+    await site.write()
+    assert await site.round()
+    assert await site.restored() == site.keys
     await site.assert_archives_new_writes()
 
 
@@ -395,18 +392,6 @@ async def test_a_silent_group_is_not_kept_for_a_source_that_only_waits_to_delete
         assert (await world.leader(1)).group.machine.ownership.find(shard.id).state.name == "FROZEN"
         site.dialer.failing_gids.append(2)
         assert await site.round()
-
-
-def without_queued_peers():
-    """Groups report their shards as releases up to 0.10 do."""
-    report = shard_status._shard_status
-
-    def older_report(*arguments):
-        status = report(*arguments)
-        vars(status).pop("queued_peers", None)
-        return status
-
-    return mock.patch.object(shard_status, "_shard_status", older_report)
 
 
 @at_site

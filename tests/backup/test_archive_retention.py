@@ -70,7 +70,7 @@ class SlowStore(InMemory):
 
 
 class Archive:
-    """A backup, and an archiver that runs like the command. Without `has_leases` it is one of version 0.7."""
+    """A backup, and an archiver that runs like the command. Without `has_leases` it reads as a backup does."""
 
     def __init__(self, has_leases=True, interval=INTERVAL_SECONDS):
         self.store, self._has_leases, self._interval = SlowStore(), has_leases, interval

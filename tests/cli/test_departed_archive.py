@@ -63,7 +63,8 @@ async def test_leave_waits_for_the_next_round_of_an_archiver(world):
 @two_groups
 async def test_an_archiver_that_has_stopped_ends_the_wait_and_its_next_run_releases_the_group(world):
     console, store = Console(world), InMemory()
-    await start_archiver(world, store)  # Without a lease, it calls like the archiver of version 0.7.
+    async with (await start_archiver(world, store)).retaining_logs():
+        pass
     left = await console.type(*LEAVE, "--wait-timeout", "1000")
     assert left.exit_code == 0 and "run `shardkv backup archive URL` again" in left.stdout
     assert CAN_STOP not in left.stdout

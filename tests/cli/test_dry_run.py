@@ -293,7 +293,7 @@ async def test_a_loss_is_not_confirmed_by_a_dry_run(world):
 async def test_an_older_controller_refuses_a_dry_run(world):
     with mock.patch.dict(ControllerServer.HANDLERS):
         del ControllerServer.HANDLERS["ctl.preview"]
-        assert_refused(await dry_run(world, "admin", "leave", "2"), 1, "needs controllers of version 0.17")
+        assert_refused(await dry_run(world, "admin", "leave", "2"), 1, "upgrade all servers first")
 
 
 @in_world(groups=(1, 2), shards=2, **small)

@@ -100,9 +100,6 @@ async def test_commands_and_the_page_cover_a_leaving_group(world):
         with pytest.raises(RotationFailed, match=dead.address):
             await _all_process_addresses(controller, world._dialer)
 
-        with mock.patch("shardkv.shardctrler.server.LEVEL", RELOCATION_LEVEL - 1):
-            removal = await Console(world).type("admin", "member", "remove", "2", str(dead.replica))
-        assert removal.exit_code == 1 and "would not find its new replicas" in removal.stderr
         world.kill(await world.leader(2))
         await asyncio.sleep(3)
         health = (await run(world, "status"))["health"]

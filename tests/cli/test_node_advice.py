@@ -7,7 +7,6 @@ from unittest import mock
 import pytest
 
 from shardkv.admin.errors import UNREACHABLE
-from shardkv.node.agent import NodeAgent
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING, Plan
@@ -39,16 +38,6 @@ async def test_one_node_names_the_survivors_although_the_others_are_silent(world
     assert [address for address, report in document["node_reports"].items() if report] == [survivor.address]
     top = await Console(world).type("top", "--count", "1", "--timeout", "5")
     assert top.exit_code == UNREACHABLE and lines[-1] in top.output
-
-
-@with_nodes()
-async def test_a_node_without_the_report_still_leads_to_the_survivors(world):
-    for node in world.nodes[1:]:
-        world.crash_node(node)
-    await asyncio.sleep(5)
-    with mock.patch.object(NodeAgent, "report", return_value=NodeReport()):
-        last = problem_lines(await status(world))[-1]
-    assert "shardkv recover DATA/controller-1 " in last and "shardkv recover DATA/group-1-" in last, last
 
 
 @with_nodes()

@@ -2,11 +2,9 @@
 
 import asyncio
 import re
-from unittest import mock
 
 import pytest
 
-from shardkv.node.agent import NodeAgent
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.observe.diagnosing.node_advice import machine_problems
@@ -149,22 +147,6 @@ def test_a_pod_starts_the_empty_controllers(in_pods):
         )
 
     scenario()
-
-
-@pytest.mark.costly
-@with_nodes()
-async def test_a_node_of_an_older_release_is_stopped_for_one_command_for_each_directory(world):
-    await lose(world, world.nodes[1:], return_empty=False)
-    report = NodeAgent.report
-
-    async def last_line(**fields):
-        own = NodeReport(can_pause=False, **fields)
-        with mock.patch.object(NodeAgent, "report", lambda *arguments: report(*arguments) | own):
-            return problem_lines(await status(world, world.nodes[0]))[-1]
-
-    steps = r"`systemctl stop unit( && shardkv recover \S+ --writes-may-be-lost){2} && systemctl start unit`"
-    assert re.search(steps, await last_line(unit="unit"))
-    assert "restart it with a newer image" in await last_line(pod="p", namespace="n")
 
 
 @pytest.mark.parametrize("is_recovering", [False, True])

@@ -35,7 +35,7 @@ def shown(replies, has_nodes, gid=1, outgoing=None):
         hosted = [HostedReplica(gid=gid, address=address, directory=f"/data/{address[0]}")]
         if replicas[address]:
             node = f"{address[0]}:1"
-            overview.reports[node] = NodeReport(address=node, is_member=True, replicas=hosted, can_pause=True)
+            overview.reports[node] = NodeReport(address=node, is_member=True, replicas=hosted)
     return "\n".join(problems(overview))
 
 
@@ -51,8 +51,6 @@ def shown(replies, has_nodes, gid=1, outgoing=None):
         ((intact(10), corrupt(12, 11), corrupt(12, 10)), ["database of a:4 to c:4"]),
         ((intact(10), corrupt(12, 11), corrupt(12, 11)), [RECOVER, "This loses the writes that it lacks"]),
         ((intact(10), corrupt(11, 10), corrupt(12, 11)), ["database of a:4 to b:4"]),
-        # A replica of version 0.15 does not say where its log begins.
-        ((intact(10), corrupt(12, None), corrupt(12, None)), ["database of a:4 to b:4", RECOVER]),
         ((intact(10), corrupt(11), None), [START, "database of a:4 to b:4"]),
         # A copy would not help b, because only two of five voters would vote for it.
         ((intact(10), corrupt(11), corrupt(13, 12), corrupt(13, 12), corrupt(13, 12)), [RECOVER]),

@@ -61,7 +61,7 @@ def test_ctrl_c_ends_the_wait_of_health_during_a_check(judge):
 def test_health_does_not_wait_for_a_release_that_reports_no_readiness(judge):
     judge.side_effect = [("NOT_READY", f"a:1 is not ready: {probe.NO_READINESS}")]
     result = run("health a:1 --ready --wait")
-    assert result.exit_code == 1 and "needs release 0.9" in result.stderr
+    assert result.exit_code == 1 and "upgrade it" in result.stderr
 
 
 @pytest.mark.costly

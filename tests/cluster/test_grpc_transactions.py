@@ -11,9 +11,6 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
-from shardkv.server.group import GroupServer
-from shardkv.wire.kv.features import RELEASE_LEVELS
-from shardkv.wire.status import ReplicaStatus
 from tests.cluster.grpc_world import (
     HERE,
     THERE,
@@ -27,7 +24,6 @@ from tests.cluster.grpc_world import (
     request,
     service_at,
 )
-from tests.helpers.cases import cases
 from tests.sim.world import World, in_world
 
 
@@ -130,25 +126,15 @@ async def test_a_failed_expectation_is_final_for_its_identity(world: World) -> N
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("all_upgraded", cases([True, False], fast=1))
-def test_a_prepare_that_finds_its_keys_locked_is_retried(
-    all_upgraded: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An older server would report the first attempt's conflict as final, so then all servers have to."""
-    status, known = GroupServer.status, RELEASE_LEVELS["0.5" if all_upgraded else "0.4"]
-    monkeypatch.setattr(GroupServer, "status", lambda *args: status(*args) | ReplicaStatus(knows_level=known))
-
+def test_a_prepare_that_finds_its_keys_locked_is_retried() -> None:
     @in_world()
     async def scenario(world: World) -> None:
         services = [service_at(world, follower(world, gid)) for gid in (1, 2)]
         await lock_keys(world, HERE + b"x", THERE)  # The first part votes yes, and the second no.
         calls = [each.Txn(request(1, HERE, THERE), Context(60)) for each in services]
-        if all_upgraded:
-            assert all(reply.done for reply in await asyncio.gather(*calls))
-            assert (await services[0].Txn(request(1, HERE, THERE), Context(60))).done
-        else:
-            assert await asyncio.gather(*map(failure, calls)) == [("ABORTED", "conflict")] * 2
-        assert await world.clerk().get(HERE) == (b"1" if all_upgraded else None)
+        assert all(reply.done for reply in await asyncio.gather(*calls))
+        assert (await services[0].Txn(request(1, HERE, THERE), Context(60))).done
+        assert await world.clerk().get(HERE) == b"1"
 
     scenario()
 

@@ -6,11 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.raft.errors import CorruptLog
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler.nodes.corrupt_logs import (
-    corruption_of,
-    describe_corrupt_log,
     find_corrupt_logs,
     history_record,
 )
@@ -86,19 +83,14 @@ def test_keys_in_balancer_messages_are_quoted_so_that_they_can_be_hidden() -> No
 
 
 def test_a_corrupt_log_is_recognised_in_the_released_wording() -> None:
-    """Nodes and controllers before 0.12 send only text, and the planner's history stores only text."""
+    """The planner's history stores only text."""
     finding = "wal-1.log: corrupt at byte 7: a bad batch"
-    assert CorruptLog("wal-1.log", 7, "a bad batch").finding == finding
-
-    local = nodes_pb2.LocalReplica(failure=f"shardkv: {finding}. The replica may have lost votes or entries")
-    assert describe_corrupt_log(local) == f"has a corrupt log: {finding}"
-
+    corruption = nodes_pb2.LogCorruption(file="wal-1.log", reason="corrupt at byte 7: a bad batch")
     stored = nodes_pb2.NodeEvent(reason=f"replica 13 of group 1 at a:1 has a corrupt log: {finding}")
     (found,) = find_corrupt_logs(nodes_pb2.NodeList(), [stored])
     assert (found.gid, found.address, found.file) == (1, "a:1", "wal-1.log")
-    assert find_corrupt_logs(nodes_pb2.NodeList(nodes=[{"problems": [stored.reason]}]), []) == [found]
     member = nodes_pb2.MemberReport(replica=13, address="a:1")
-    assert history_record(1, member, corruption_of(local)) == stored.reason
+    assert history_record(1, member, corruption) == stored.reason
 
 
 RELEASED_REJECTIONS = [

@@ -11,10 +11,9 @@ from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.codec import change_to_pb, config_to_pb, group_to_pb
-from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.brief_status import abbreviate
-from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
+from shardkv.wire.calls import BRIEF, Code, Unreachable, ok_reply, reject
 from shardkv.wire.status import Members, NodeReport, ReplicaStatus, ShardStatus
 from shardkv.wire.util.address import host_of
 from tests.sim import loop
@@ -44,7 +43,6 @@ class LargeCluster:
         self.dead = set()  # This has hosts and addresses.
         self.extra = {}  # Further fields of the statuses, by host or group.
         self.changes = []
-        self.is_release_0_9 = False
         self.sent_bytes = Counter()
 
     def start_move(self, shard, source):
@@ -103,9 +101,7 @@ class LargeCluster:
             case "node.status":
                 return ReplicaStatus(node=NodeReport(address=address, is_member=True)).encode()
         status = self.status(address)
-        if self.is_release_0_9:
-            assert KeyVisibility.unpack(payload.removeprefix(WITHOUT_SIZES)) == ALL_KEYS
-        elif payload.endswith(BRIEF):
+        if payload.endswith(BRIEF):
             status = abbreviate(status)
         return status.encode()
 
@@ -139,4 +135,5 @@ class LargeCluster:
             by_host[host_of(address)].replicas.add(gid=gid, replica=number, address=address)
             if gid and not self.is_up(address):
                 listed.waits.append(f"replica {number} of group {gid} is down, and is replaced in 1710 s")
+                listed.wait_fields.add(gids=[gid])
         return listed

@@ -126,7 +126,6 @@ def test_future_times_of_earlier_versions_do_not_last(one):
         one.now += 10
         one.report(archive=one.wall() + ahead_ms / 1000)
         assert one.times.until_ms["archive"] == one.wall() * 1000 + exported_ms
-    assert backup_age_seconds({"old": ReplicaStatus(wall_ms=5000, backup_ms=2000)}) == 3
 
 
 def test_a_duration_has_the_largest_unit_that_fits_twice():

@@ -81,12 +81,10 @@ def conclusions(overview):
     return health, cells, notes(overview), overview.unserved(), LoadTracker().update(overview, 0.0)
 
 
-@pytest.mark.parametrize("is_release_0_9", [False, True])
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_a_brief_overview_shows_what_a_full_one_does(situation, is_release_0_9):
+def test_a_brief_overview_shows_what_a_full_one_does(situation):
     cause, first_line = SITUATIONS[situation]
     cluster = LargeCluster(3, 30)
-    cluster.is_release_0_9 = is_release_0_9
     cause(cluster)
     brief, full = cluster.overview(), loop.run(cluster.full_overview())
     assert len(brief.shards(3)) == 3 and len(full.shards(3)) == 10

@@ -331,7 +331,7 @@ def test_a_stuck_move_is_detected_by_its_age() -> None:
 def test_the_status_shows_the_progress_of_a_move_and_names_pinned_shards_that_are_too_large() -> None:
     config = Config.of(3, [Shard(1, b"", b"", 2, 3, 2)], [Group(2, ("b:1",))])
     row = {"state": "PULLING", "epoch": 3, "waiting": 0, "peer": 1, "copying": "data"}
-    row |= {"copied_bytes": 30 << 20, "left_bytes": 10 << 20, "copied_seconds": 7.8}
+    row |= {"copied_bytes": 30 << 20, "left_bytes": 10 << 20, "bytes_per_second": 4_000_000}
     leader = {"role": "leader", "term": 1, "shards": {"1": row}}
     auto = {"pinned": [1], "done": [], "would": "", "notes": []}
     overview = overview_of(
@@ -371,19 +371,19 @@ def test_the_first_status_of_a_stuck_move_shows_its_age() -> None:
 
 
 @pytest.mark.parametrize(
-    ("why", "helps"),
+    ("reason", "helps"),
     [
-        ("group 1 at a:1 does not answer", "`shardkv admin leave 1 --data-is-lost`"),
+        ("unreachable", "`shardkv admin leave 1 --data-is-lost`"),
         (
-            "this group's disks have no space for the remaining 9 bytes",
+            "no_space",
             "Give group 2 space. Group 1 has left, but",
         ),
     ],
 )
-def test_only_an_unreachable_group_that_has_left_may_have_lost_its_data(why: str, helps: str) -> None:
+def test_only_an_unreachable_group_that_has_left_may_have_lost_its_data(reason: str, helps: str) -> None:
     """If the target's disks are full, the advice must not be to give up the data of a running source."""
     config = Config.of(3, [Shard(1, b"", b"", 2, 3, 2)], [Group(2, ("b:1",))])
-    row = {"state": "PULLING", "epoch": 3, "waiting": 0, "stuck_seconds": 754.0, "why": why, "peer": 1}
+    row = {"state": "PULLING", "epoch": 3, "stuck_seconds": 754.0, "why": "any", "reason": reason, "peer": 1}
     target = {"role": "leader", "term": 1, "commit_index": 5, "applied_index": 5, "config_num": 3}
     target |= {"shards": {"1": row}}
     (line,) = (

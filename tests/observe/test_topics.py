@@ -11,7 +11,6 @@ from shardkv.observe.diagnosing.node_summary import node_problems
 from shardkv.observe.symptoms import replica_problems
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.problems import problems_of
 from shardkv.web.document import page_json
 from shardkv.wire.calls import HandshakeFailed, Reason, Rejection
 from shardkv.wire.status import ReplicaStatus
@@ -125,13 +124,11 @@ def test_the_page_gets_the_address_of_a_replica_that_only_the_controllers_report
     cluster = FaultyCluster(2)
     overview, address = cluster.overview(), cluster.members[1][0]
     overview.nodes.nodes[1].problems.append(f"replica 4 of group 1 at {address} has lost its directory")
+    overview.nodes.nodes[1].problem_kinds.append(pb.NodeStatus.OTHER)
     assert page_json("name", overview, 0.0, {})["problem_addresses"] == [address]
 
 
 # ---- The problems that the controllers report for a node
-
-RELEASED_NO_REPLY = "node a:1 does not reply to calls at port 1, so it gets no replicas: open its ports"
-RELEASED_NEW_DISK = "node a:1 has a new disk, and its old one is neither dead nor decommissioned yet"
 
 
 def add_node(listed, id, **fields):
@@ -139,10 +136,8 @@ def add_node(listed, id, **fields):
     return listed.nodes.add(node=node, **fields)
 
 
-@pytest.mark.parametrize(
-    ("text", "kinds"), [("other words", [pb.NodeStatus.NO_REPLY_TO_CALLS, 0]), (RELEASED_NO_REPLY, [])]
-)
-def test_a_known_invalid_certificate_replaces_only_the_report_of_failed_calls(text, kinds):
+def test_a_known_invalid_certificate_replaces_only_the_report_of_failed_calls():
+    text, kinds = "any words", [pb.NodeStatus.NO_REPLY_TO_CALLS, 0]
     listed = pb.NodeList()
     status = add_node(listed, 1, is_reachable=True, problems=[text, "its fan is loud"], problem_kinds=kinds)
     status.replicas.add(gid=1, replica=1, address="a:2")
@@ -152,18 +147,11 @@ def test_a_known_invalid_certificate_replaces_only_the_report_of_failed_calls(te
     assert "certificate" in certificate and other == "its fan is loud"
 
 
-@pytest.mark.parametrize(
-    ("text", "kinds"), [("other words", [pb.NodeStatus.NEW_DISK]), (RELEASED_NEW_DISK, [])]
-)
-def test_the_advice_for_a_new_disk_replaces_the_report_of_it(text, kinds):
+def test_the_advice_for_a_new_disk_replaces_the_report_of_it():
+    text, kinds = "any words", [pb.NodeStatus.NEW_DISK]
     listed = pb.NodeList()
     add_node(listed, 2, is_reachable=True, problems=[text], problem_kinds=kinds)
     assert node_problems(listed) == [text]
     add_node(listed, 1)
     (problem,) = node_problems(listed)
     assert "has returned without its old disk" in problem
-
-
-def test_the_words_of_a_problem_with_a_kind_are_not_read():
-    status = pb.NodeStatus(problems=[RELEASED_NO_REPLY], problem_kinds=[pb.NodeStatus.OTHER])
-    assert [each.kind for each in problems_of(status)] == [pb.NodeStatus.OTHER]

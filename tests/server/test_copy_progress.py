@@ -135,8 +135,3 @@ def test_a_slow_start_does_not_enter_the_predicted_time() -> None:
         copy_chunk(4_000_000, 0.2)
     assert copy.status().seconds_left == pytest.approx(left / 20e6, abs=0.1)
     assert described(copy.status().as_json()).endswith("3 % copied, about 97 s left")
-
-
-def test_the_average_rate_of_an_older_server_predicts_nothing_at_first() -> None:
-    progress = {"copied_bytes": 57_000, "left_bytes": 2_000_000_000, "copied_seconds": 4.0}
-    assert described(progress).endswith("0 % copied")

@@ -20,7 +20,6 @@ from shardkv.state import commands
 from shardkv.state.codec import table_to_pb
 from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.status import LEASE_SECONDS
 from tests.server.one_replica import OneReplica
 from tests.sim.cluster.engine import pack_table
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -28,7 +27,6 @@ from tests.sim.loop import world_time
 from tests.state.one_machine import entry, learn
 
 INCARNATION = 0  # This is the incarnation of `OneReplica`'s group.
-ROUND_OF_OLD_ARCHIVER = pb.LogRequest(after=BEYOND_ANY_LOG, barrier=True)
 
 
 def renewal(archived_index, incarnation=INCARNATION):
@@ -49,19 +47,13 @@ def read_after(index):
         ([renewal(5), renewal(3)], 5),
         ([renewal(5, INCARNATION + 1)], 1),
         ([renewal(5), read_after(9)], 5),
-        ([ROUND_OF_OLD_ARCHIVER], 1),
-        ([ROUND_OF_OLD_ARCHIVER, read_after(9), read_after(4)], 9),
         ([read_after(BEYOND_ANY_LOG), read_after(9)], 0),
-        ([read_after(9), ROUND_OF_OLD_ARCHIVER], 1),
     ],
     ids=[
         "a lease",
         "a lease for another incarnation",
         "a backup beside a lease",
-        "an old archiver",
-        "the reads of an old archiver",
         "a backup",
-        "a backup before an old archiver",
     ],
 )
 @in_virtual_time
@@ -70,16 +62,6 @@ async def test_only_the_calls_of_an_archiver_advance_its_position(requests, inde
     for request in requests:
         archiver.record_read(request)
     assert archiver.index == index
-
-
-@in_virtual_time
-async def test_reads_confirm_entries_again_once_a_lease_has_expired():
-    archiver = ArchiverPosition(OneReplica().machine)
-    archiver.record_read(renewal(5))
-    for seconds, index in (LEASE_SECONDS, 5), (1, 9):
-        await asyncio.sleep(seconds)
-        archiver.record_read(read_after(9))
-        assert archiver.index == index
 
 
 @in_virtual_time

@@ -1,16 +1,12 @@
-"""Tests that the typed fields of the planner's lines agree with what the fallback reads in their texts."""
+"""Tests that the planner's lines have typed fields, and keep them in a reply."""
 
-import ast
 import asyncio
-import inspect
-import sys
+import re
 from dataclasses import replace
 
-import pytest
-
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes import executor, lines, planner, retention
-from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines, doing_of, parse_legacy_line, waits_of
+from shardkv.shardctrler.nodes import planner
+from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines, doing_of, waits_of
 from shardkv.shardctrler.nodes.retention import retention_reason
 from shardkv.wire.calls import Code, reject
 from tests.shardctrler.node_leader import with_leader
@@ -137,68 +133,25 @@ def lines_of_the_executor():
     return with_leader(scene, scenario)
 
 
-def places_that_make_lines(module):
-    """The line numbers of the calls in the functions of a module that make a line."""
-    tree = ast.parse(inspect.getsource(module))
-    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
-    return {
-        (module.__file__, node.lineno)
-        for function in functions
-        for node in ast.walk(function)
-        if isinstance(node, ast.Call)
-        and ast.unparse(node.func) in ("PlannerLine", "self._wait", "self._report_addition")
-    }
+def test_a_line_has_the_groups_that_its_text_names():
+    for line in lines_of_the_planner() + lines_of_the_executor():
+        named = {int(gid) for gid in re.findall(r"group (\d+)\b", line)}
+        assert line.gids == named | ({0} if "the controller group" in line else set()), line
+        assert (line.kind == ADDING) == line.startswith("adding "), line
+        assert (line.kind == DECOMMISSIONING) == line.startswith("decommissioning "), line
 
 
-def test_the_fallback_agrees_with_the_fields_of_every_line(monkeypatch):
-    reached, make = set(), PlannerLine.__new__
-
-    def make_and_record(cls, *arguments, **keywords):
-        frame = sys._getframe()
-        while frame := frame.f_back:
-            reached.add((frame.f_code.co_filename, frame.f_lineno))
-        return make(cls, *arguments, **keywords)
-
-    monkeypatch.setattr(PlannerLine, "__new__", make_and_record)
-    found = lines_of_the_planner() + lines_of_the_executor()
-    assert fields(found) == fields(parse_legacy_line(str(line)) for line in found)
-    for module in (planner, retention, executor):
-        assert not places_that_make_lines(module) - reached, "add a scene for this line"
-
-
-@pytest.mark.parametrize("has_fields", [True, False])
-def test_a_reply_of_any_release_gives_the_same_lines(has_fields):
+def test_a_reply_keeps_the_fields_of_its_lines():
     sent, listed = lines_of_the_planner(), pb.NodeList()
     add_lines(listed, sent[:20], sent[20:])
-    if not has_fields:
-        listed = pb.NodeList(doing=listed.doing, waits=listed.waits)
     received = pb.NodeList.FromString(listed.SerializeToString())
     assert fields(doing_of(received) + waits_of(received)) == fields(sent)
 
 
-def test_the_text_of_a_line_with_fields_is_not_read(monkeypatch):
-    monkeypatch.delattr(lines, "parse_legacy_line")
+def test_the_text_of_a_line_with_fields_is_not_read():
     sent, listed = [PlannerLine("any words", [0, 7], ADDING, "fewer"), PlannerLine("group 3")], pb.NodeList()
     add_lines(listed, sent, [])
     assert fields(doing_of(listed)) == [
         ("any words", ADDING, {0, 7}, "fewer"),
         ("group 3", 0, set(), "group 3"),
     ]
-
-
-@pytest.mark.parametrize(
-    ("text", "kind", "gids", "short_text"),
-    [
-        ("replica 4 of group 12 is down, and is replaced in 9 s", 0, {12}, ""),
-        ("group 1 has only 1 voter, but n2:7400 is unreachable", 0, {1}, "n2:7400 is unreachable"),
-        ("decommissioning n3:7400: 2 replicas left", DECOMMISSIONING, set(), ""),
-        (
-            "adding replica 9 of the controller group at n3:7409: the controller group has only 2 voters",
-            ADDING,
-            {0},
-            "adding replica 9 of the controller group at n3:7409",
-        ),
-    ],
-)
-def test_the_fallback_reads_the_texts_of_release_0_8(text, kind, gids, short_text):
-    assert fields([parse_legacy_line(text)]) == [(text, kind, gids, short_text or text)]

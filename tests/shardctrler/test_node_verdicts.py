@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.raft.errors import CorruptLog
+from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.verdicts import NO_SPACE, death, hindrance
 from tests.shardctrler.node_scenes import DEAD, LEVEL, START, Scene, State
@@ -100,7 +100,10 @@ def test_a_voter_with_a_corrupt_log_is_replaced_early_unless_it_runs_again(is_re
     scene = one_group()
     scene.stop_replica(13, OPTIONS.unreachable_seconds - early_seconds)
     scene.member(13).is_reached = is_reached
-    scene.local[13].failure = f"shardkv: {CorruptLog('wal-1.log', 7, 'a bad batch')}"
+    scene.local[13].failure = "its log is corrupt"
+    scene.local[13].corrupt_log.CopyFrom(
+        pb.LogCorruption(file="wal-1.log", reason="corrupt at byte 7: a bad batch")
+    )
     if is_reached or early_seconds:
         assert not scene.moves()
     else:

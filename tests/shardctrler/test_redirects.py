@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from random import Random
 from unittest import mock
 
@@ -19,7 +19,7 @@ from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.codec import change_to_pb
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL, REASSIGNMENT_LEVEL
+from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.shard_map import Change, Move, VoidedChain
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.kv.features import Feature
@@ -288,29 +288,6 @@ async def stall_in_upgraded_cluster(world: World) -> None:
 def levels(world: World) -> list[int]:
     groups = [each.group.machine.level for gid in (1, 2) for each in world.of(gid) if each.server]
     return [world.of(0)[0].controller.machine.level, *groups]
-
-
-@pytest.mark.parametrize("old_replicas", [slice(0, 3), slice(2, 3)], ids=["all", "one"])
-def test_a_loss_changes_nothing_until_all_replicas_of_the_source_are_upgraded(old_replicas: slice) -> None:
-    @in_world(groups=(), controllers=1, shards=3)
-    async def scenario(world: World) -> None:
-        await stall_in_upgraded_cluster(world)
-        old = {each.address for each in world.of(1)[old_replicas]}
-        before, num, call = levels(world), (await world.config()).num, world.network.call
-
-        async def as_released(source: str, target: str, *arguments: object) -> bytes:
-            with older_release(Feature.VOIDED_CHAINS.level) if target in old else nullcontext():
-                return await call(source, target, *arguments)
-
-        with mock.patch.object(world.network, "call", as_released):
-            done = await Console(world).type("admin", "leave", "3", "--data-is-lost", "--yes")
-        assert done.exit_code == 1 and "group 1 needs version 0.12 or later. Upgrade all" in done.output
-        assert levels(world) == before and (await world.config()).num == num
-        await assert_available(world)
-        await lose_group_3(world)
-        assert levels(world)[:2] == [REASSIGNMENT_LEVEL, Feature.REASSIGNMENTS.level]
-
-    scenario()
 
 
 @in_world(groups=(), controllers=1, shards=3)

@@ -1,22 +1,17 @@
 """The rules of revocations: the stored list, the choice of certificates, and the check of the processes."""
 
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.revocations import read_directory, read_given, restore_revocations, select
 from shardkv.process.certificates import Authority
-from shardkv.process.cluster_wide.revocation_checks import check_revocation
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import MAX_REVOCATION_BYTES, MAX_REVOCATIONS, Accounts
 from shardkv.shardctrler.machine import POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection
-from shardkv.wire.calls import ok_reply
-from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.steps import run_at_once
-from tests.doubles import dialer_double
 from tests.shardctrler.sample_messages import request
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
@@ -81,13 +76,10 @@ def test_mistaken_names_and_files_select_nothing(tmp_path: Path) -> None:
             read_given(tmp_path / name)
 
 
-def test_a_backup_keeps_revocations_and_an_old_process_prevents_them() -> None:
+def test_a_backup_keeps_revocations() -> None:
     @in_world(groups=(1,), controllers=1, replicas=1)
     async def scenario(world: World) -> None:
         server = (await world.leader(CONTROLLER)).controller
-        old = dialer_double(mock.AsyncMock(return_value=ok_reply(ReplicaStatus().encode())))
-        with pytest.raises(AdminRejection, match="does not check revocations"):
-            await check_revocation(server, old, [], force=True)
         await world.controller.admin(pb.AdminRequest(revoke=request(2).SerializeToString()), 60.0)
         lines = await restore_revocations(world.controller, request(1).certificates, None, 60.0)
         assert lines == ("restored 1 revocation", "") and server.machine.level >= POLICY_LEVEL

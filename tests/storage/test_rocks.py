@@ -22,7 +22,7 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables, read_durable_value
 from tests.helpers.waiting import until
 from tests.storage.engine_reads import READS
-from tests.storage.rocks_files import KEYS, META, check_all, filled, flip, reopened_after, stream_into, table_of
+from tests.storage.rocks_files import KEYS, check_all, filled, flip, reopened_after, stream_into, table_of
 
 pytestmark = pytest.mark.versions
 
@@ -313,7 +313,7 @@ def test_reading_beside_an_open_engine_writes_none_of_its_files(tmp_path: Path) 
 
 
 def cover_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hash and send rocksdict's settings, as the versions up to 0.15 do."""
+    """Hash rocksdict's settings, as the versions up to 0.15 do."""
     pattern = re.compile(f"{checksums.OTHER_FILES.pattern}|{ROCKSDICT_CONFIG}")
     monkeypatch.setattr(checksums, "OTHER_FILES", pattern)
 
@@ -337,20 +337,3 @@ def test_what_a_power_loss_leaves_of_rocksdicts_settings_is_no_corruption(tmp_pa
         spoil()
         check_all(engine)
         assert len(list(engine.scan(b"d", b"e"))) == KEYS
-
-
-def test_a_snapshot_with_rocksdicts_settings_is_accepted(tmp_path, monkeypatch):
-    async def transfer(sender: RocksEngine, receiver: RocksEngine) -> None:
-        with monkeypatch.context() as patch:
-            cover_settings(patch)
-            source = await sender.open_snapshot()
-        assert ROCKSDICT_CONFIG.encode() in await source.read(0, 4096)
-        sink = receiver.open_sink(META)
-        await stream_into(source, sink, lambda data: data)
-        receiver.install(META, sink)
-        source.close()
-
-    with closing(filled(tmp_path / "a")) as sender, closing(RocksEngine(tmp_path / "b")) as receiver:
-        asyncio.run(transfer(sender, receiver))
-        check_all(receiver)
-        assert len(list(receiver.scan(b"d", b"e"))) == KEYS

@@ -11,11 +11,9 @@ from random import Random
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from shardkv.observe.symptoms.tls_problems import tls_problems
 from shardkv.wire.security import client_expiry
 from shardkv.wire.security.client_contexts import ClientContexts
 from shardkv.wire.security.validity import validities_in
-from shardkv.wire.status import Certificates
 from tests.helpers.waiting import eventually
 from tests.wire.own_ca import new_ca, new_leaf, new_user, revocation_list, write_files
 from tests.wire.real_loop import on_a_real_loop
@@ -72,13 +70,6 @@ def test_a_revocation_list_is_warned_of_at_most_a_day_ahead(tmp_path, lifetime, 
     process = Process(tmp_path, crl=revocation_list(ROOT, **dates(lifetime, left)))
     assert ["revocation list that expires" in each for each in process.problems()] == [True] * warns
     assert (process.metric("certificate_warning_time_seconds") <= time.time()) == warns
-
-
-@pytest.mark.parametrize(("days", "list_days", "count"), [(31, 1.1, 0), (29, 1.1, 1), (29, 0.9, 2)])
-def test_the_files_of_an_older_server_count_as_long_lived(days, list_days, count):
-    now = time.time()
-    files = Certificates(expires_at=now + days * DAY, revocations_until=now + list_days * DAY)
-    assert len(list(tls_problems(files, now))) == count
 
 
 # ---- Clients

@@ -83,11 +83,9 @@ def test_documents_are_equal_only_if_their_types_and_all_their_keys_are():
     [
         ({"term": 9, "last_term": 8, "last_index": 30, "applied_index": 20}, (8, 30)),
         ({"term": 9, "last_term": 0, "last_index": 0}, (0, 0)),
-        ({"term": 9, "last_index": 30, "applied_index": 20}, (9, 30)),
-        ({"term": 9, "applied_index": 20}, (9, 20)),
     ],
 )
-def test_the_position_of_a_log_is_the_most_exact_one_that_its_release_reports(reply, position):
+def test_the_position_of_a_log_is_its_last_entry(reply, position):
     assert ReplicaStatus.parse(reply).log_position == position
 
 

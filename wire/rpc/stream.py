@@ -45,7 +45,7 @@ REPLY = 3
 PING = 4
 PONG = 5
 # The payload of a server's MESSAGE to a user whose connections it limits. That user's clerks then keep to one
-# stream. Clerks before 0.5 ignore it.
+# stream.
 HAS_CONNECTION_QUOTA = b"connection quota"
 MAX_METHOD_BYTES = 64
 MAX_PAYLOAD_BYTES = 64 << 20

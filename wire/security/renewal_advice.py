@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from shardkv.wire.util.text import format_duration
 
 if TYPE_CHECKING:
-    from shardkv.wire.status import Certificates, Expiry
+    from shardkv.wire.status import Certificates
 
 DAY_SECONDS = 86_400.0
 WARNING_SHARE = 1 / 4  # The warnings begin when this share of a lifetime is left.
@@ -49,8 +49,7 @@ def warning_time(begins_at: float, expires_at: float, max_days: float = WARNING_
 
 def expiry_warnings(files: Certificates, now: float) -> Iterator[ExpiryWarning]:
     """Yield the warnings that are due for a server: at most one for its chain, and one for its lists."""
-    expiries = files.expiries or _expiries_of_older_server(files)
-    due = sorted((each for each in expiries if each.warn_at <= now), key=lambda each: each.expires_at)
+    due = sorted((each for each in files.expiries if each.warn_at <= now), key=lambda each: each.expires_at)
     certificate = next((each for each in due if not each.is_revocation_list), None)
     if certificate is not None:
         advice = certificate_advice(certificate.ca)
@@ -58,17 +57,6 @@ def expiry_warnings(files: Certificates, now: float) -> Iterator[ExpiryWarning]:
     revocation_list = next((each for each in due if each.is_revocation_list), None)
     if revocation_list is not None:
         yield ExpiryWarning(REVOCATION_LIST, revocation_list.expires_at, LIST_ADVICE)
-
-
-def _expiries_of_older_server(files: Certificates) -> Iterator[Expiry]:
-    """A server before 0.10 does not report when its files began, so they count as long-lived."""
-    from shardkv.wire.status import Expiry  # Clerks do not load that module.
-
-    if end := files.expires_at:
-        yield Expiry(expires_at=end, warn_at=warning_time(0, end), ca=files.expiring_ca)
-    if list_end := files.revocations_until:
-        warn_at = warning_time(0, list_end, LIST_WARNING_DAYS)
-        yield Expiry(expires_at=list_end, warn_at=warn_at, is_revocation_list=True)
 
 
 def describe_expiry(expires_at: float, now: float) -> str:

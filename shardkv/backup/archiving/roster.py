@@ -24,7 +24,6 @@ from math import inf
 
 from shardkv.backup.history.archive import ArchivedGroup
 from shardkv.observe.collecting.group_statuses import gather_statuses
-from shardkv.observe.collecting.leaving_groups import names_all_partners
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.locating.whereabouts import partners_of
 from shardkv.shardctrler.machine import ANY_INCARNATION
@@ -229,7 +228,7 @@ class Roster:
             for other, status in running:
                 # A target that still has a shard is named as a source by that shard's next owner.
                 sources = partners_of([status], with_targets=False)
-                if gids & sources or not names_all_partners(status, other.left_by or config_num):
+                if gids & sources or status.config_num < (other.left_by or config_num):
                     return
             for each in silent:
                 self._record_drained(each)

@@ -149,7 +149,7 @@ class Backup:
                 f"{self._store.url}: backup aborted: a concurrent `backup delete` considered it abandoned and "
                 "may have removed its chunks. Run the backup again"
             )
-        # Releases up to 0.11 give no notice of their removals, nor do those up to 0.17 in a full store.
+        # A deletion of 0.17 gives no notice of its removals if the store is full. Delete in 0.19.
         if missing := await self._chunks.find_missing(manifest.digests()):
             await self._store.delete(manifest_name(manifest.id))
             raise BackupError(

@@ -109,8 +109,7 @@ async def lay_out(
 async def wait_for_freed_space(controller: ControllerClient, dialer: Dialer) -> None:
     """Wait while the replicas of a locked, empty cluster are compacting away an interrupted restore's data.
 
-    The layout counts on that space. Releases up to 0.16 free it only once a disk is low, so the wait also ends
-    if nothing is freed for a while.
+    The layout counts on that space. The wait also ends if nothing is freed for a while.
     """
     now = asyncio.get_running_loop().time
     min_leftover_bytes, deadline = inf, inf

@@ -44,7 +44,7 @@ from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.retries import ReplicaCaller, Retries
-from shardkv.wire.upgrades import NO_VERSIONS_REASON, UPGRADE_FIRST
+from shardkv.wire.upgrades import NO_VERSIONS_REASON
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.tasks import run_each
 
@@ -630,12 +630,6 @@ class Installer:
             locked.is_out_of_order = True
             await previous
             reply = await send()
-        # Release 0.2 treats TTL records as keys outside the shard.
-        if chunk.message.ttls and reply.outcome == Reply.MALFORMED:
-            raise BackupError(
-                f"the backup has keys that expire, which {locked.target} does not support: {UPGRADE_FIRST}. "
-                "Then repeat the restore, or open the shards with `shardkv admin abort-restore`"
-            )
         self._run.check(locked, reply)
         slots.release()
         if not chunk.message.ttls:

@@ -47,7 +47,7 @@ def recover(data: tuple[Path, ...], address: str, writes_may_be_lost: bool, forc
     before it stops or changes any. If it is interrupted, repeat it.
 
     A running node stops these replicas, and starts them again when the command ends, even if it is killed. The
-    planner then adds new replicas. A node older than 0.9 must be stopped first.
+    planner then adds new replicas.
 
     Without nodes, stop the replica first, start it again afterwards, and add others with `admin member add`.
     Former members that start again are ignored until you add them too.

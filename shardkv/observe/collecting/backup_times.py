@@ -58,7 +58,7 @@ class BackupTimes:
     """The latest backup and archive times that were reported to one controller.
 
     A report is a JSON object with any of KIND (a Unix time), KIND_age and KIND_period, all in milliseconds. The
-    file adds KIND_period_age, and the time at which it was `saved`. Versions before 0.9 use only KIND.
+    file adds KIND_period_age, and the time at which it was `saved`. A file from before 0.9 has only KIND.
 
     The archive's time comes with `UNFINISHED`, a list of groups (`BackupStatus.unfinished_groups`).
     """

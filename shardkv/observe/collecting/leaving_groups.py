@@ -14,7 +14,7 @@ from collections.abc import Mapping
 
 from shardkv.shardctrler.locating.whereabouts import partners_of
 from shardkv.shardctrler.shard_map import Config, Gid
-from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
+from shardkv.wire.status import Statuses, leader_among, reachable
 
 
 def departed_addresses(config: Config, controllers: Statuses) -> dict[Gid, list[str]]:
@@ -28,11 +28,10 @@ def departed_addresses(config: Config, controllers: Statuses) -> dict[Gid, list[
 
 
 def possibly_running(controllers: Statuses) -> set[Gid]:
-    """The departed groups that still call a controller, or that left recently if one of them cannot tell."""
+    """The departed groups that still call a controller, or that left recently if one of them is silent."""
     statuses = reachable(controllers).values()
     gids = {gid for status in statuses for gid in status.running_departed}
-    # `vars` has only the fields that were sent, and older controllers lack this one.
-    if not all(status and "running_departed" in vars(status) for status in controllers.values()):
+    if not all(controllers.values()):
         gids.update(gid for status in statuses for gid in status.recently_departed)
     return gids
 
@@ -48,14 +47,7 @@ def on_trail(config: Config, groups: Mapping[Gid, Statuses]) -> set[Gid]:
 def is_trail_broken(config: Config, groups: Mapping[Gid, Statuses]) -> bool:
     """Whether one of these groups cannot name its migrations, as when it lacks a leader or the latest map."""
     leaders = (leader_among(replicas.values()) for replicas in groups.values())
-    return not all(leader and names_all_partners(leader, config.num) for leader in leaders)
-
-
-def names_all_partners(status: ReplicaStatus, config_num: int) -> bool:
-    """Whether a status names the peers of all its group's unfinished migrations up to this configuration."""
-    # Releases up to 0.10 only count the queued changes.
-    has_unnamed_peer = any(shard.waiting and shard.queued_peers is None for shard in status.shards.values())
-    return status.config_num >= config_num and not has_unnamed_peer
+    return not all(leader and leader.config_num >= config.num for leader in leaders)
 
 
 def has_shards(replicas: Statuses) -> bool:

@@ -3,29 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from pathlib import PurePosixPath
-
-from google.protobuf.message import DecodeError
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import RUNNING, directory_name
-from shardkv.wire.calls import Code, Dialer, Reason, Rejection, Unreachable
-from shardkv.wire.rpc.retries import call_once
+from shardkv.wire.calls import Dialer, Reason, Rejection
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import HostedReplica, NodeReport
 from shardkv.wire.util.address import split_address
-
-UNKNOWN_DATA = "DATA"  # This stands for the --data of a node that does not report it.
-# A node of release 0.7.1 names one random controller in each redirect. So many nearly always name all three.
-REDIRECT_SAMPLES = 16
 
 # The reports by the nodes' addresses. None stands for a node that did not reply.
 NodeReports = dict[str, NodeReport | None]
 
 
-def report_of(info: pb.NodeInfo, data: str = UNKNOWN_DATA) -> NodeReport:
-    """The part of a report that every release can supply. It omits the founding, which has a verifier."""
+def report_of(info: pb.NodeInfo, data: str) -> NodeReport:
+    """The part of a report that follows from `info`. It omits the founding, which has a verifier."""
     return NodeReport(
         address=info.heartbeat.node.address,
         is_member=bool(info.founding.id),
@@ -50,35 +42,19 @@ def _hosted(local: pb.LocalReplica, data: str) -> HostedReplica:
 
 
 async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> NodeReport | None:
-    """The report of the node at this address, or as much of it as an older release reveals to this caller."""
+    """The report of the node at this address, or None if it does not reply."""
     rejections: dict[str, Rejection] = {}
-    redirects: dict[str, str] = {}
-    # An older node does not serve the first call, but shows what it is by redirecting the second.
+    # A node that has not joined a cluster has no users, so it cannot check most logins. It says so in its
+    # rejection of the second call.
     status, _ = await asyncio.gather(
         fetch_status(dialer, address, "node.status", timeout),
-        fetch_status(dialer, address, "ctl.status", timeout, rejections=rejections, redirects=redirects),
+        fetch_status(dialer, address, "ctl.status", timeout, rejections=rejections),
     )
     if status and status.node:
         return status.node
     if address in rejections and rejections[address].reason is Reason.NOT_FOUNDED:
-        return NodeReport(address=address)  # Such a node has no users, so it cannot check most logins.
-    if not redirects:
-        return None
-    report = NodeReport(address=address, is_member=True)
-    named = set(redirects.values())  # The controllers that the node has named.
-    with suppress(Unreachable, ValueError, DecodeError, TimeoutError):
-        async with asyncio.timeout(timeout):
-            # Without a founding, this call changes nothing. It needs an admin's login.
-            result = await call_once(dialer, address, "node.found", b"", timeout)
-            if result.error is not None:
-                raise result.error
-            if result.code is Code.OK:
-                report = report_of(pb.NodeInfo.FromString(result.body))
-            for _ in range(REDIRECT_SAMPLES):
-                await fetch_status(dialer, address, "ctl.status", timeout, redirects=redirects)
-                named.update(redirects.values())
-    report.controllers = sorted(named - {""})
-    return report
+        return NodeReport(address=address)
+    return None
 
 
 def node_of(reports: NodeReports, replica: str) -> str:

@@ -11,7 +11,7 @@ from shardkv.wire.util.text import format_size
 
 
 def stored_bytes(leader: ReplicaStatus) -> dict[ShardId, int]:
-    """Estimate the disk space of each shard of a group. It is 0 if the group runs an older release."""
+    """Estimate the disk space of each shard of a group. It is 0 if that is unknown."""
     shards = {id: shard for id, shard in leader.shards.items() if shard.state != "PULLING"}
     if any(shard.partial or not shard.has_size for shard in shards.values()):
         return dict.fromkeys(shards, leader.state_bytes // len(shards))

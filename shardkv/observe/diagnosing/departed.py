@@ -232,11 +232,7 @@ def _needed_for(gid: Gid, overview: Overview, unfinished: set[ShardId]) -> list[
 
     `unfinished` has the shards that the map moved away from the group, and that their owners do not serve yet.
     """
-    needed = {
-        shard
-        for _, shard, status in overview.all_shards()
-        if gid in (status.peer, *(status.queued_peers or ()))
-    }
+    needed = {shard for _, shard, status in overview.all_shards() if gid in (status.peer, *status.queued_peers)}
     leader = overview.leader(gid)
     unserved = {shard.id for shard in _not_arrived(overview)}
     if unserved:

@@ -12,7 +12,6 @@ from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
 from shardkv.observe.symptoms.phrases import Phrase, Quotation
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, lost_group_advice, no_leader_problem
 from shardkv.shardctrler.shard_map import Gid, ShardId
-from shardkv.wire.calls import REJECTS_LOGIN
 from shardkv.wire.status import ShardStatus
 from shardkv.wire.util.text import format_size
 
@@ -25,13 +24,6 @@ PHASES = {
 }
 # An average rate predicts the time left once this share of the data is copied.
 MIN_PREDICTING_SHARE = 0.05
-# Older servers send no `ShardStatus.reason`. This gives the phrase that their message has for each code.
-LEGACY_PHRASES = {
-    "login_rejected": REJECTS_LOGIN,
-    "other_group": "is another group now",
-    "unreachable": "does not answer",
-    "no_space": "have no space",
-}
 
 
 class CopiedShare:
@@ -115,10 +107,7 @@ def _progress(copy: ObservedCopy, target: ShardStatus, source: ShardStatus | Non
     if not remaining:  # A percentage would stand still without an estimate, so the bytes show the progress.
         return Phrase(f"{text}, {format_size(copy.copied_bytes, 'MB')} copied", [phase, "bytes"])
     text += f", {copy.share.percent} % copied"
-    if target.bytes_per_second is not None:
-        seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0
-    else:
-        seconds = _extrapolate(target.copied_seconds, target.copied_bytes, remaining)
+    seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0
     if not seconds:
         return Phrase(text, [phase, "percent"])
     return Phrase(f"{text}, about {seconds:,.0f} s left", [phase, "seconds"])
@@ -324,29 +313,24 @@ def _can_undo(overview: Overview, shard: ShardId, source: Gid, target: Gid) -> b
 
 def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -> str:
     """What an operator can do about a migration that group `gid` reports as stuck."""
-    reasons = (
-        {status.reason}
-        if status.reason
-        else {code for code, text in LEGACY_PHRASES.items() if text in status.why}
-    )
-    if "login_rejected" in reasons or any(
+    if status.reason == "login_rejected" or any(
         overview.login_problems(group) for group in (gid, status.peer) if group
     ):
         return LOGIN_ADVICE
-    if "lookup_failed" in reasons:
+    if status.reason == "lookup_failed":
         return Phrase(f"Check the name servers on the machines of group {gid}", ["lookup"])
-    if "archiver_lags" in reasons:
+    if status.reason == "archiver_lags":
         return "Check the archiver and its store. Stopping it lets the move continue, but may leave a gap"
     source = status.peer if status.state == "PULLING" else gid
     has_left = source != gid and source not in overview.config.groups
-    is_peer_gone = status.peer not in overview.config.groups and "unreachable" in reasons
-    if is_peer_gone or (source != gid and "other_group" in reasons):
+    is_peer_gone = status.peer not in overview.config.groups and status.reason == "unreachable"
+    if is_peer_gone or (source != gid and status.reason == "other_group"):
         last_resort = lost_group_advice(status.peer, overview.awaits_rebuild)
         text = f"Start group {status.peer} on its old disks. If they are gone, {last_resort}"
         return Phrase(text, ["lost_peer"])
-    if "no_space" in reasons:
+    if status.reason == "no_space":
         fix = Phrase(f"Give group {gid} space", ["space"])
-    elif "needs_upgrade" in reasons:
+    elif status.reason == "needs_upgrade":
         fix = Phrase(f"The move continues once all replicas of group {gid} run and are upgraded", ["upgrade"])
     elif status.peer in overview.groups and overview.leader(status.peer):
         text = f"Group {status.peer} runs: check its disks and their space, and the network between the groups"

@@ -272,37 +272,29 @@ def _explain_from_report(report: NodeReport, hosted: HostedReplica | None, addre
     """Why a replica does not reply although its node does. `hosted` is its entry in the node's `report`."""
     pod = pod_of(address, report)
     if hosted is None:
-        # From release 0.8 on, a node serves `node.status`, and always sets `login`, if only to an empty list.
-        # For a node of 0.7.1, `collecting/node_reports.py` makes up a report without it. Unless we are an
-        # admin, that lists no replicas, so it does not show that this one is absent.
-        is_older_release = report.login is None
-        may_hide_replicas = is_older_release and report.is_member and not report.replicas
-        if not may_hide_replicas:
-            return f"node {report.address} runs, but its disk does not have this replica"
-        log = "its log"
-    else:
-        if hosted.is_missing:
-            return Phrase(f"its directory {hosted.directory} is gone", ["missing"])
-        if hosted.is_paused:
-            text = (
-                f"a command such as `recover` has locked {hosted.directory}. Its node starts it again when "
-                "that command ends"
-            )
-            return Phrase(text, ["locked"])
-        if hosted.is_abandoned:
-            marker = f"{hosted.directory}/{REINSTATED}"
-            touch = shlex.join(["touch", marker])
-            step = f"`{pod.exec(touch)}`" if pod else f"`{touch}` on that machine"
-            text = (
-                "`shardkv recover` has abandoned it, so its node keeps it stopped. Only if the recovered "
-                f"cluster is lost for good, run {step}"
-            )
-            return Phrase(text, ["abandoned"])
-        log_path = f"{hosted.directory}/log"
-        log = f"`{pod.exec(shlex.join(['tail', log_path]))}`" if pod else f"{log_path} on that machine"
-        if hosted.failure:
-            text = f"it keeps exiting ({hosted.failure}). Read {log}"
-            return Phrase(text, ["exits", Quotation(hosted.failure)])
+        return f"node {report.address} runs, but its disk does not have this replica"
+    if hosted.is_missing:
+        return Phrase(f"its directory {hosted.directory} is gone", ["missing"])
+    if hosted.is_paused:
+        text = (
+            f"a command such as `recover` has locked {hosted.directory}. Its node starts it again when "
+            "that command ends"
+        )
+        return Phrase(text, ["locked"])
+    if hosted.is_abandoned:
+        marker = f"{hosted.directory}/{REINSTATED}"
+        touch = shlex.join(["touch", marker])
+        step = f"`{pod.exec(touch)}`" if pod else f"`{touch}` on that machine"
+        text = (
+            "`shardkv recover` has abandoned it, so its node keeps it stopped. Only if the recovered "
+            f"cluster is lost for good, run {step}"
+        )
+        return Phrase(text, ["abandoned"])
+    log_path = f"{hosted.directory}/log"
+    log = f"`{pod.exec(shlex.join(['tail', log_path]))}`" if pod else f"{log_path} on that machine"
+    if hosted.failure:
+        text = f"it keeps exiting ({hosted.failure}). Read {log}"
+        return Phrase(text, ["exits", Quotation(hosted.failure)])
     if report.lacks_space:
         return f"its node lacks disk space, and a replica stops while its disk is full. {FREE_SPACE}"
     kill = pod.restart() if pod else "kill -9"
@@ -310,7 +302,7 @@ def _explain_from_report(report: NodeReport, hosted: HostedReplica | None, addre
         "its node runs, but restarts only replicas that exit. If this lasts, the process is frozen, waits "
         f"for its disk, or is behind a firewall: read {log}, and end a frozen process with `{kill}`"
     )
-    return Phrase(text, ["frozen", hosted is None])
+    return Phrase(text, ["frozen"])
 
 
 # ---- Problems of the machines, while the controllers do not serve

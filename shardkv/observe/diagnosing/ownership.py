@@ -14,7 +14,6 @@ from shardkv.observe.symptoms.replica_problems import (
     lost_group_advice,
 )
 from shardkv.shardctrler.shard_map import Gid, ShardId
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import RecoveryStatus, ReplicaStatus, ShardStatus, leader_among
 from shardkv.wire.util.key_text import range_arguments
 from shardkv.wire.util.text import format_ranges
@@ -117,11 +116,8 @@ def _recovery_problems(
     for peer in recovery.awaited_groups:
         text = f"group {gid} was recovered, and holds back {shards} until group {peer} confirms what it has"
         is_running = peer in leaders and bool(leaders[peer].joined)
-        is_older = is_running and leaders[peer].knows_level < Feature.REASSIGNMENTS.level
         last_resort = lost_group_advice(peer, overview.awaits_rebuild)
-        if is_older:
-            advice = f"If this lasts, upgrade group {peer} to version {Feature.REASSIGNMENTS.release} or later"
-        elif is_running:
+        if is_running:
             advice = (
                 "If this lasts, see that group's problems, and check the network between the two. "
                 f"If an earlier group had that number, and its disks are gone, {last_resort}"
@@ -131,7 +127,7 @@ def _recovery_problems(
         yield Problem(
             ProblemKind.RECOVERING,
             f"{text}. {advice}",
-            facts=["peer", is_running, is_older, recovery.serves_nothing],
+            facts=["peer", is_running, recovery.serves_nothing],
         )
     first_step = "Start every group that is down"
     if recovery.silent_groups:

@@ -20,7 +20,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath
 
-from shardkv.observe.collecting.node_reports import UNKNOWN_DATA, node_of
+from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
 from shardkv.observe.diagnosing.survivors import find_survivors, hosted_replica
@@ -32,6 +32,8 @@ from shardkv.shardctrler.nodes.state import directory_name, name_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import NodeReport, reachable
 from shardkv.wire.util.address import split_address
+
+UNKNOWN_DATA = "DATA"  # This stands for the --data of a node that has not reported it.
 
 
 def recovery_problems(overview: Overview) -> list[Problem]:
@@ -138,19 +140,7 @@ def _how_to_recover(report: NodeReport, directories: Sequence[str], forced: Sequ
         batched_commands.append(_recover_command(unforced, is_forced=False))
     if forced:
         batched_commands.append(_recover_command(forced, is_forced=True))
-    beside_running_node = _run_on(report, *batched_commands)
-    if report.can_pause:  # The node itself stops the replicas while `recover` runs.
-        return beside_running_node
-
-    # Before 0.9, `recover` takes one directory, and needs a stopped node.
-    if pod_of(report.address, report):  # A node cannot be stopped without its pod.
-        upgrade = "if its pod runs a release before 0.9, restart it with a newer image"
-        return f"{upgrade}. Then {beside_running_node}"
-    commands = [_recover_command([directory], directory in forced) for directory in directories]
-    if report.unit:  # The node runs as this systemd unit.
-        unit = shlex.quote(report.unit)
-        return _run_on(report, f"systemctl stop {unit}", *commands, f"systemctl start {unit}")
-    return f"stop the node {report.address}; {_run_on(report, *commands)}; and start the node again"
+    return _run_on(report, *batched_commands)  # The node itself stops the replicas while `recover` runs.
 
 
 def _recover_command(directories: Sequence[str], is_forced: bool) -> str:

@@ -58,9 +58,6 @@ def _remedy(survivor: str, corrupt: Mapping[str, ReplicaStatus], running: Mappin
         if not has_database or not _can_win(status, intact.members, running):
             continue
         copy = f"copy the database of {survivor} to {address}, as in {MANUAL}. This loses nothing"
-        log_base = (status.damage or Damage()).log_base
-        if log_base is None:
-            return f"{copy}, but the copy may be too old. If it helps no corrupt replica, {recover}"
-        if log_base <= intact.applied_index:
+        if (status.damage or Damage()).log_base <= intact.applied_index:
             return copy
     return recover

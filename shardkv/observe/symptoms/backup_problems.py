@@ -40,9 +40,6 @@ def backup_problems(controllers: Statuses) -> list[Problem]:
 def backup_age_seconds(controllers: Statuses) -> float | None:
     """The age of the latest backup that any controller knows, or None if they know none."""
     ages_ms = [each.age_ms for each in _records(controllers, "backup") if each.has_succeeded]
-    if not ages_ms:  # Controllers before 0.9 report only the backup's time.
-        statuses = reachable(controllers).values()
-        ages_ms = [max(0, each.wall_ms - each.backup_ms) for each in statuses if each.backup_ms]
     return min(ages_ms) / 1000 if ages_ms else None
 
 

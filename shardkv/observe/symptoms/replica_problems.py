@@ -291,12 +291,7 @@ def _disk_identity_problems(
 
 
 def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None) -> list[Problem]:
-    """Report a replica whose users are older than those of `controller`, the controller's leader.
-
-    Releases before 0.4 report no version of the users, and cannot be checked.
-    """
-    if controller and controller.revoked_certificates and status.revoked_certificates is None:
-        return [Problem(ProblemKind.OLD_USERS, " runs a version that accepts revoked certificates: upgrade it")]
+    """Report a replica whose users are older than those of `controller`, the controller's leader."""
     if not controller:
         return []
     own, latest = status.users_version, controller.users_version

@@ -1,6 +1,6 @@
 """Pauses a replica of a running node, so that another process can change its files. The protocol is flock(2).
 
-- A node holds a shared lock on its own directory, to show that it obeys this protocol. Nodes before 0.9 do not.
+- A node holds a shared lock on its own directory, to show that it obeys this protocol.
 - Whoever holds an exclusive lock on a replica's directory requests a pause. The node polls that lock. It stops
   the replica, and starts it again once the lock is free.
 - The replica has stopped when the file `.lock` in its directory can be locked (`RealDirectory`). That lock

@@ -66,7 +66,7 @@ class Stall(NamedTuple):
 
     since: float  # When the stall began, by the event loop's clock.
     reason: StallReason
-    message: str  # The CLI of earlier releases parses phrases in this, so do not reword them.
+    message: str
     log_after_seconds: float  # The age of the stall at which it is logged next.
 
 

@@ -41,7 +41,7 @@ def _copies_in(statuses: Iterable[ReplicaStatus], config: Config) -> Iterator[_C
         for id, row in status.shards.items():
             span, in_map = row.span, config.by_id.get(id)
             is_as_in_map = _is_as_in_map(row, status, config)
-            if span is None and in_map is not None and is_as_in_map:  # Older servers report no boundaries.
+            if span is None and in_map is not None and is_as_in_map:  # A status may omit the boundaries.
                 span = in_map.start, in_map.end
             if span is not None and row.state in STATES_WITH_DATA and not row.has_skipped_keys:
                 yield _Copy(span, (row.epoch, not row.peer), row.is_served)
@@ -65,7 +65,7 @@ class ForeignCopies:
         self._copies = [copy for copy in reliable if copy.recency <= (config.num, True)]
         self.spans = [copy.span for copy in _copies_in(statuses, config)]
         rows = (item for status in statuses for item in status.shards.items())
-        # An older server, or one with very long keys, reports only the ids of its migrating shards.
+        # A server with very long keys reports only the ids of its migrating shards.
         self.unbounded = {id for id, row in rows if row.state in STATES_WITH_DATA and row.span is None}
         self._served = KeyRanges.of(copy.span for copy in _copies_in(leaders, config) if copy.is_served)
         self._newer_than: dict[tuple[int, bool], KeyRanges] = {}  # Thousands of migrations may share an epoch.

@@ -25,7 +25,6 @@ from dataclasses import dataclass, field
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.membership.reconfigure import end_recovery
-from shardkv.raft.protocol.membership import majority
 from shardkv.raft.replica import Replica
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.migration.options import MigrationOptions
@@ -71,8 +70,6 @@ class _Findings:
     confirmed: set[MigrationId] = field(default_factory=set)
     # These migrations will not be confirmed: the target has served the shard, or is gone and may have.
     refuted: set[MigrationId] = field(default_factory=set)
-    # The attempt that the target of each migration has reported first, if it runs a release before 0.12.
-    first_attempts: dict[MigrationId, int] = field(default_factory=dict)
     # The last status of each other group's leader. A group that has served our keys may do so again.
     leaders: dict[Gid, ReplicaStatus] = field(default_factory=dict)
     restarted: set[MigrationId] = field(default_factory=set)  # The incoming migrations that began again.
@@ -283,7 +280,6 @@ class Reconciler:
                 epoch=migration.epoch,
                 gid=target.gid,
                 joined=target.joined,
-                attempt=self._found.first_attempts.get(migration.id, 0),
                 frozen=True,
                 restart=True,
             )
@@ -297,25 +293,6 @@ class Reconciler:
                 self._found.refuted.add(migration.id)
             elif reply.restarted or reply.given_up:
                 self._found.confirmed.add(migration.id)
-            elif not reply.HasField("restarted"):
-                await self._query_older_target(migration, request)
-
-    async def _query_older_target(self, migration: PendingMigration, request: pb.ServesRequest) -> None:
-        """A target before 0.12 ignores `restart`, but its leader abandons a stalled copy for a frozen source.
-
-        So a rise of its attempt confirms the migration. Any of its replicas may lag, so all are queried.
-        """
-        addresses, payload = migration.target.addresses, request.SerializeToString()
-        calls = [
-            call_once(self.dialer, address, "shard.serves", payload, CALL_SECONDS) for address in addresses
-        ]
-        bodies = [result.body for result in await asyncio.gather(*calls) if result.code is Code.OK]
-        replies = [pb.ServesReply.FromString(body) for body in bodies]
-        if len(replies) < majority(len(addresses)) or any(reply.yes for reply in replies):
-            return
-        attempt = max(reply.attempt for reply in replies)
-        if attempt > self._found.first_attempts.setdefault(migration.id, attempt):
-            self._found.confirmed.add(migration.id)
 
     # ---- Step 2: skip what others have completed
 

@@ -45,7 +45,7 @@ class DiskSurvey:
 
 
 def _disk_of(status: ReplicaStatus | None) -> ctl.ReplicaDisk | None:
-    """The disk in a replica's status. Older releases report none."""
+    """The disk in a replica's status, if it has a valid one."""
     if status is None or not status.volume:
         return None
     try:

@@ -17,24 +17,18 @@ from shardkv.shardctrler.nodes.reports import report_members
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import ok_reply
-from shardkv.wire.status import LEASE_SECONDS, ArchiveProgress
+from shardkv.wire.status import ArchiveProgress
 
 BEYOND_ANY_LOG = 1 << 62  # No log reaches this index.
 
 
 class ArchiverPosition:
-    """How far an archiver has read this replica's log.
-
-    An archiver reports its position with its lease. Up to version 0.7 it has no lease, but begins each round
-    with a barrier read beyond the end of any log, which a backup never makes. Each of its other reads confirms
-    the entries before it.
-    """
+    """How far an archiver has read this replica's log. It reports that with its lease."""
 
     def __init__(self, machine: ShardMachine) -> None:
         self._machine, self._now = machine, asyncio.get_running_loop().time
         self._index = 0  # The archiver has stored the log up to this entry.
         self._called_at = -inf  # When an archiver last called.
-        self._leased_at = -inf  # When one last called with a lease.
         # Once the group has no shards: its last join, and the first entry known to follow its last shard.
         self._emptied_join = -1
         self._emptied_index = 0
@@ -46,17 +40,10 @@ class ArchiverPosition:
         return max(self._index, 1) if has_archiver else 0
 
     def record_read(self, request: pb.LogRequest) -> None:
-        now = self._now()
         if request.HasField("lease"):
-            self._called_at = self._leased_at = now
+            self._called_at = self._now()
             if request.lease.incarnation == self._machine.incarnation:
                 self._index = max(self._index, request.lease.archived_index)
-        elif request.after >= BEYOND_ANY_LOG:
-            if request.barrier:  # An archiver without a lease begins a round.
-                self._called_at = now
-        elif self.index and now - self._leased_at > LEASE_SECONDS:
-            # Beside an archiver with a lease, such a read would be a backup's.
-            self._index = max(self._index, request.after)
 
     def status(self) -> ArchiveProgress | None:
         """The archiver's progress, if there is an archiver and the group has left and given away its shards."""

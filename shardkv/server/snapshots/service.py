@@ -232,7 +232,7 @@ class SnapshotService(Service):
                 return SnapshotReply(Outcome.RELEASED)
             request = replace(request, ranges=held.report.ranges)
             if len(request.pack()) > MAX_REQUEST_BYTES:
-                # The shards' boundaries have enlarged the entry, and would stop a replica of release 0.16. The
+                # The shards' boundaries have enlarged the entry beyond the limit of a request. The
                 # barrier's ranges fit. They may add a shard that has arrived since the report, but the clerk
                 # reads each key only at the group that has reported it.
                 request = replace(request, ranges=held.ranges)

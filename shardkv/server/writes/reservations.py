@@ -288,7 +288,7 @@ def as_votes(reply: bytes, aborted: list[Position]) -> bytes:
 
 
 def _waiter_id(session: bytes, kind: int, key: bytes, value: bytes) -> WaiterId:
-    """Identifies an operation across its retries. Reads of gRPC callers and old clerks share a session."""
+    """Identifies an operation across its retries. Reads of gRPC callers share a session."""
     return session, kind, hash(value if kind in KINDS_WITH_BODY else key)
 
 

@@ -33,7 +33,7 @@ from shardkv.wire.kv.reservations import TURN_SECONDS
 # A slow client delays another's contender by less than this plus one turn.
 QUANTUM_SECONDS = TURN_SECONDS / 2
 # This much of each turn is not charged, so that fast transactions keep their order. It adds up to little,
-# because a clerk has only a few contenders for a key, and at most 32 up to 0.16.
+# because a clerk has only a few contenders for a key.
 FREE_SECONDS = 0.02
 # With this probation, a client whose turns always run out wastes a tenth of the time.
 PROBATION_SECONDS = 9 * TURN_SECONDS

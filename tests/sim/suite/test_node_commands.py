@@ -10,7 +10,7 @@ from shardkv.cli.commands import nodes as node_commands
 from shardkv.node import agent
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.shardctrler.nodes import planner, service
+from shardkv.shardctrler.nodes import planner
 from shardkv.wire.kv.features import LEVEL
 from tests.cluster.sharded_data import all_there, fill
 from tests.helpers.cases import cases
@@ -53,10 +53,7 @@ async def test_commands_cover_or_list_all_disks_of_an_address(world):
     await asyncio.sleep(3)
     for name in ("n1", "n1:7400", real, leftover):
         assert "would have 1 caught-up voter" in await refusal(world, can_stop=name)
-    # Controllers of 0.7 judge only the newest identity that the name matches.
-    with mock.patch.object(service, "stopped_with", lambda *given: [newest(*given)]):
-        await world.admin(can_stop="n1")
-        assert "cannot stop now" in (await command("admin", "node", "can-stop", "n1")).stderr
+    assert "cannot stop now" in (await command("admin", "node", "can-stop", "n1")).stderr
     world.start_node(world.nodes[1])
 
     await world.admin(pause=True)
