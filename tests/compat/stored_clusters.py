@@ -31,13 +31,14 @@ def expected(commit: str) -> Any:
 
 
 def unpack(commit: str, name: str, directory: Path) -> Path:
-    """Unpack `data` or `backup` of that commit. Its processes get free ports, as after a move to another
-    machine.
+    """Unpack `data` or `backup` of that commit, or a release's data from "killed". Its processes get free
+    ports, as after a move to another machine.
     """
     (packed,) = (STORED / commit).glob(f"{name}.tar.*")
     with tarfile.open(packed) as archive:
         archive.extractall(directory, filter="data")
-    manifest = directory / name / "cluster.json"
+        unpacked = directory / Path(archive.getnames()[0]).parts[0]
+    manifest = unpacked / "cluster.json"
     if manifest.exists():
         text = manifest.read_text()
         old = sorted(set(re.findall(r"127\.0\.0\.1:(\d+)", text)), key=int)
@@ -46,7 +47,7 @@ def unpack(commit: str, name: str, directory: Path) -> Path:
         new = {before: str(first + place) for place, before in enumerate(old)}
         text = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{new[found[1]]}", text)
         manifest.write_text(text.replace('"/srv/shardkv/data/', f'"{directory}/data/'))
-    return directory / name
+    return unpacked
 
 
 def _free_ports(count: int) -> int:
