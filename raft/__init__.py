@@ -6,7 +6,8 @@ Begin with `replica.py`, the API that groups and controllers use. A proposed com
     protocol/       the algorithm as a pure core, which appends the command to its log in memory
     node.py         drives the core: feeds in ticks and messages, and persists and sends what comes out
     wal.py          syncs the entry to the write-ahead log, with `disk.py` and `file_permissions.py`
-    transport.py    meanwhile sends it to the followers; `bypass.py` lets heartbeats overtake a large message
+    transport.py    meanwhile sends it to the followers; `bypass.py` lets heartbeats overtake a large message,
+                    and `piggyback.py` adds the version of the users to each batch
     applier.py      once a majority has synced it, passes it to the state machine (`machine.py`) for the reply
     sessions.py     lets the state machine recognize a retried write
     compaction.py   later drops the entry from the log

@@ -47,6 +47,10 @@ from shardkv.wire.util.tasks import cancel
 MAX_USERS_WAIT_SECONDS = 2.0
 # It waits for at most this fraction of the caller's timeout, of which the checks may have used the most.
 USERS_WAIT_FRACTION = 0.25
+# A change that takes away a permission waits this long for a group without a confirmed majority, which may be
+# electing a leader. The reply must still leave within this fraction of the caller's timeout.
+MAX_GROUPS_WAIT_SECONDS = 8.0
+GROUPS_WAIT_FRACTION = 0.8
 # Replicas fetch the accounts in one message of at most 64 MiB. The remainder is for its encryption, for later
 # quotas and revocations, and for concurrent changes, which are all checked against the same version.
 MAX_ACCOUNTS_BYTES = 63 << 20
@@ -54,6 +58,14 @@ MAX_ACCOUNTS_BYTES = 63 << 20
 
 def rejection_reply(code: RejectionCode, reason: str) -> bytes:
     return pb.AdminReply(refusal=code, message=reason).SerializeToString()
+
+
+def _may_take_permission(request: pb.AdminRequest) -> bool:
+    """This does not compare the accounts, because a repeated request must wait like the first one."""
+    operation = request.WhichOneof("op")
+    if operation == "set_user":
+        return not request.set_user.create
+    return operation in ("remove_user", "revoke") or request.access_control.enabled
 
 
 def _with_warnings(reply: bytes, *warnings: str) -> bytes:
@@ -85,6 +97,7 @@ class AdminRequests:
         self._redistributor = redistributor
         self._nodes = nodes
         self._in_flight: dict[bytes, asyncio.Future[bytes]] = {}  # The key is the request's encoding.
+        self._unfinished_removals: set[str] = set()  # These users are removed, but not yet in every group.
 
     def stop(self) -> None:
         cancel(*self._in_flight.values())
@@ -106,12 +119,26 @@ class AdminRequests:
         """Like `_check_and_propose`, but then wait briefly until the cluster enforces the change.
 
         A retry waits too, because the leader that committed the change may have failed during its own wait.
+        So does the removal of an unknown user, which may repeat one that has failed.
         """
         timeout = min(USERS_WAIT_FRACTION * request.wait_ms / 1000, MAX_USERS_WAIT_SECONDS)
+        now = asyncio.get_running_loop().time
+        deadline = now() + GROUPS_WAIT_FRACTION * request.wait_ms / 1000
+        removed = request.remove_user.name
         with self._host.keeping_connected(request):
             reply = pb.AdminReply.FromString(await self._check_and_propose(request))
-            if timeout and not reply.refusal:
-                reply.unconfirmed.extend(await self._host.wait_for_users(request, timeout))
+            is_gone = bool(removed) and reply.refusal == RejectionCode.UNKNOWN_USER
+            if not timeout or (reply.refusal and not is_gone):
+                return reply.SerializeToString()
+            remaining = min(max(deadline - now(), timeout), MAX_GROUPS_WAIT_SECONDS)
+            groups_timeout = remaining if _may_take_permission(request) else 0.0
+            reply.MergeFrom(await self._host.wait_for_users(request, timeout, groups_timeout))
+        if removed in self._unfinished_removals and is_gone:
+            reply.refusal = reply.message = ""
+        if not reply.unconfirmed_groups:
+            self._unfinished_removals.discard(removed)
+        elif removed and not reply.refusal:
+            self._unfinished_removals.add(removed)
         return reply.SerializeToString()
 
     async def _check_and_propose(self, request: pb.AdminRequest) -> bytes:

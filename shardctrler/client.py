@@ -301,6 +301,7 @@ class ControllerClient:
         self.max_move_rate = 0  # The limit for migrations as of the last `changes`, in bytes per second.
         # The addresses of the processes that have not confirmed the last change of the accounts.
         self.unconfirmed: Sequence[str] = ()
+        self.unconfirmed_groups: Sequence[Gid] = ()  # These may still grant what that change has taken away.
         self.current_failure: ControllerUnavailable | None = None  # Why the current call has no reply yet.
         self.before_first_reply: Callable[[str, Exception], None] | None = None
         """This gets the address and the error of each failed attempt, and may end the call by raising."""
@@ -349,7 +350,7 @@ class ControllerClient:
         """Carry out an admin request exactly once. Returns the number of the resulting configuration.
 
         With `awaits_replicas`, a change of the accounts returns once the reachable processes enforce it, and
-        `unconfirmed` lists the others.
+        `unconfirmed` lists the others. It has succeeded only if `unconfirmed_groups` is empty.
 
         Raises AdminRefused, or ControllerUnavailable, after which the request may or may not have been done.
         """
@@ -396,10 +397,13 @@ class ControllerClient:
             reply = await self._issue(request, timeout, attempt)
         finally:
             self._unfinished.remove(seq)
+        if request.WhichOneof("op") in ACCOUNT_OPERATIONS:
+            self.unconfirmed, self.unconfirmed_groups = (
+                tuple(reply.unconfirmed),
+                tuple(reply.unconfirmed_groups),
+            )
         if reply.refusal:
             raise AdminRefused(reply.refusal, reply.message, reply.num)
-        if request.WhichOneof("op") in ACCOUNT_OPERATIONS:
-            self.unconfirmed = tuple(reply.unconfirmed)
         return reply
 
     async def _issue(self, request: pb.AdminRequest, timeout: float, attempt: float) -> pb.AdminReply:

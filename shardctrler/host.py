@@ -31,9 +31,11 @@ class ControllerHost(Protocol):
         This may first cancel some moves: in the `draft` if there is one, and otherwise in the real map.
         """
 
-    async def wait_for_users(self, request: pb.AdminRequest, timeout: float) -> list[str]:
-        """Wait until the cluster enforces a committed change of the accounts. Returns the addresses of the
-        processes that have not confirmed that in time.
+    async def wait_for_users(
+        self, request: pb.AdminRequest, timeout: float, groups_timeout: float
+    ) -> pb.AdminReply:
+        """Wait until the cluster enforces the committed accounts. The reply names the processes that have not
+        confirmed them within `timeout`, and the groups that lack a majority after a `groups_timeout` above 0.
         """
 
     def keeping_connected(self, request: pb.AdminRequest) -> AbstractContextManager[None]:

@@ -24,6 +24,11 @@ from typing import Any, Protocol
 NOT_CONFIRMED = "this server is still asking the controllers whether its group is in the cluster: try again"
 NOT_FOUNDED = "this node belongs to no cluster yet"  # Advice follows this phrase.
 USERS_NOT_LOADED = "this server has not received the users from the controllers yet: try again"
+USERS_IN_DOUBT = (
+    "these controllers were recovered, and may have outdated users: nobody can log in until an operator has "
+    "run `shardkv admin rebuild-map`, with the cluster's secret (`--secret-file`) or a controller's certificate"
+)
+RETRYABLE_DENIALS = (USERS_NOT_LOADED, USERS_IN_DOUBT)  # The server cannot check the caller's permissions yet.
 # The text does not say which of the two is wrong, because that would reveal which users exist. The Redis proxy
 # of released versions matches it, so do not reword it.
 WRONG_LOGIN = (
@@ -353,6 +358,7 @@ TABLE = (
     # Only replicas of the same group may call it.
     Call("shard.waiters", ServerKind.GROUP, Permission.NODE, is_background=True),
     Call("kv.holdings", ServerKind.GROUP, Permission.NODE),  # Only controllers may call it.
+    Call("kv.users", ServerKind.GROUP, Permission.NODE),  # Only replicas of the same group may call it.
     # Raft messages, which only replicas of the same group may send.
     Call("raft", ServerKind.BOTH, Permission.NODE, is_one_way=True),
     # Of the cluster's processes, only controllers may call the next two.

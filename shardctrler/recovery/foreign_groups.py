@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
 from hashlib import blake2b
 from itertools import count
 
@@ -22,7 +23,6 @@ from google.protobuf.message import DecodeError
 
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access._lost_changes import RECOVERY_WARNING
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
@@ -47,6 +47,13 @@ DISCOVERY_SECONDS = 10.0
 MAX_FOREIGN_GROUPS = 1000  # The maximum number of foreign groups that are remembered.
 # These refusals of a plan mean that no group, or none with some of the keys, has called or replied so far.
 INCOMPLETE_SURVEY = (RejectionCode.UNKNOWN_GROUP, RejectionCode.UNKNOWN_SHARD)
+# The rebuilt users skip this many versions. A replica that was not asked may have later ones of the lost
+# history, and would otherwise ignore the new history's changes up to its own version.
+USERS_VERSION_LEAP = 1_000_000
+ALL_MAJORITIES_LOST = (
+    "! no group has kept its majority, so a change of access is lost if its command named all surviving "
+    "replicas as unconfirmed: check `shardkv admin user list` and `shardkv admin revoke --list`"
+)
 JUST_STARTED = "this controller has just started, and knows neither groups nor users yet: try again"
 NOTHING_TO_REBUILD = "the groups follow this map, so there is nothing to rebuild"
 CHANGED_MEANWHILE = "the groups' shards have changed meanwhile: repeat the command"
@@ -197,7 +204,9 @@ class ForeignGroups:
             return as_json(lines, refused=str(rejected), kind=rejected.kind, is_settling=is_settling)
         lines = describe_rebuild(message, reports, missing) + reassignment.lines
         users, text = self._newest_users(reports)
-        lines += [text, RECOVERY_WARNING]
+        lines.append(text)
+        if users and all(holdings.is_recovering or not holdings.shards for holdings in reports):
+            lines.append(ALL_MAJORITIES_LOST)
         message.accounts = users
         node_change, node_lines = self.recovered_nodes()
         omitted_groups = self._machine.known_groups.keys() - {claim.gid for claim in message.claims}
@@ -272,7 +281,7 @@ class ForeignGroups:
             )
 
     def _newest_users(self, reports: Iterable[pb.Holdings]) -> tuple[bytes, str]:
-        """The newest accounts of any group or of this history, encoded as the next version, and a summary."""
+        """The newest accounts of any group or of this history, encoded as a later version, and a summary."""
         newest = self._machine.accounts if self._machine.in_doubt else Accounts()
         for holdings in reports:
             try:
@@ -284,7 +293,7 @@ class ForeignGroups:
             return b"", "no group has users"
         state = "on" if newest.enabled else "off"
         return (
-            newest.next_version().encode(),
+            replace(newest, version=newest.version + USERS_VERSION_LEAP).encode(),
             f"the groups have {plural(len(newest.users), 'user')}; access control is {state}",
         )
 

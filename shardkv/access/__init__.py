@@ -4,6 +4,7 @@ Begin with `authorizer.py`, to which the RPC layer passes each call of an authen
 looks up the call's permission in `wire/calls.py`, and uses these files to allow, restrict or deny it:
 
     accounts.py         this replica's copy of the users and the revoked certificates
+    peer_users.py       fetches that copy from a peer that has a newer one
     callers.py          finds the caller's user among them
     payloads.py         reads what the checks need from the call's payload
     unary.py            describes a gRPC call in the terms of frames, so that the same rules apply

@@ -62,9 +62,11 @@ class AccountsFollower:
                 )
         self._store = store
         self._stored = self.accounts  # The copy that is on the disk.
+        self._store_lock = asyncio.Lock()  # Otherwise an older copy could overwrite a newer one.
         self._refresh_lock = asyncio.Lock()
         self._rounds = 0  # The number of requests that `refresh` has started.
         self.on_change: Callable[[], None] = lambda: None
+        self.on_stored: Callable[[int], None] = lambda version: None
 
     async def follow(self, controller: ControllerClient) -> None:
         """Keep the copy up to date while this process runs. Raises DataIsLost, or OSError from the disk."""
@@ -109,10 +111,12 @@ class AccountsFollower:
         if newest is not self.accounts:
             self.accounts = newest  # Use them at once, and then store them for the next start.
             self.on_change()
-        if self.accounts is not self._stored:
-            storing = newest
-            await self._store(pack_file(ACCOUNTS_MAGIC, ACCOUNTS_VERSION, storing.encode()))
-            self._stored = storing
+        async with self._store_lock:
+            storing = self.accounts
+            if storing is not None and storing is not self._stored:
+                await self._store(pack_file(ACCOUNTS_MAGIC, ACCOUNTS_VERSION, storing.encode()))
+                self._stored = storing
+                self.on_stored(storing.version)
 
     async def refresh(self, controller: ControllerClient) -> None:
         """Fetch the latest users, if a controller is reachable. Concurrent callers share the next request."""
@@ -130,8 +134,8 @@ class AccountsFollower:
                 log.warning("cannot store the users yet: %s", error)
 
     def version(self) -> int | None:
-        """The version of the copy, or None if there is none."""
-        return self.accounts.version if self.accounts is not None else None
+        """The version that is in force and survives a restart, or None if there is no copy."""
+        return self._stored.version if self._stored is not None else None
 
     @property
     def revoked(self) -> Collection[bytes]:

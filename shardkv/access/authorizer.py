@@ -10,6 +10,7 @@ make only for its own group.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -53,6 +54,8 @@ from shardkv.wire.calls import (
     CALLS,
     GRPC_PERMISSIONS,
     NOT_CONFIRMED,
+    RETRYABLE_DENIALS,
+    USERS_IN_DOUBT,
     USERS_NOT_LOADED,
     WITHOUT_SIZES,
     Code,
@@ -94,6 +97,9 @@ ATTRIBUTED_CALLS = {
     "ctl.node_admin": NodeAdminRequest,
 }
 FRAME_KINDS = {"kv.write": WRITE, "kv.read": READ, "kv.any": READ, "kv.stale": READ, "kv.snapshot_read": READ}
+# A gRPC call waits this long for outdated users to be replaced, and checks them at this interval.
+CATCH_UP_SECONDS = 5.0
+CATCH_UP_POLL_SECONDS = 0.01
 
 
 async def _no_refresh() -> None: ...
@@ -115,6 +121,7 @@ class AccessControl:
         *,
         refresh: Callable[[], Awaitable[None]] = _no_refresh,
         users_lost_reason: Callable[[], str] = lambda: "",
+        outdated_reason: Callable[[], str] = str,
         migration_target: Callable[[pb.PullRequest], int | None] = lambda request: None,
         admits_clients: bool = True,
     ) -> None:
@@ -127,6 +134,9 @@ class AccessControl:
         self.quotas = QuotaEnforcer(accounts, self._audit)
         self.refresh = refresh  # It fetches the latest users after a failed login, whose user may be new.
         self.users_lost_reason = users_lost_reason  # It says why a controller has lost the users, if it has.
+        # It returns one of `RETRYABLE_DENIALS` while the users are known to be outdated. Without logins for the
+        # processes there is no access control, and they could not be told from clients.
+        self.outdated_reason = outdated_reason if tls or secrets else str
         self.migration_target = migration_target  # It returns a pull's target group, if this is its source.
         # A group first confirms with the controllers that it belongs to the cluster
         # (`process/serving/user_sources.py`).
@@ -159,8 +169,17 @@ class AccessControl:
             raise UsersNotLoaded(USERS_NOT_LOADED)
         if reason := self.users_lost_reason():
             raise UsersNotLoaded(reason)
+        if self.outdated_reason() is USERS_IN_DOUBT:  # A newer token must not be reported as a wrong one.
+            raise UsersNotLoaded(USERS_IN_DOUBT)
         user = accounts.users.get(name)
         return user.verifier if user is not None else None
+
+    async def wait_if_behind(self) -> None:
+        """Wait a short time while this replica catches up on the users, for a caller that would not retry."""
+        for _ in range(round(CATCH_UP_SECONDS / CATCH_UP_POLL_SECONDS)):
+            if self.outdated_reason() is not USERS_NOT_LOADED:
+                return
+            await asyncio.sleep(CATCH_UP_POLL_SECONDS)
 
     def is_login_valid(self, caller: Caller) -> bool:
         """Whether the credentials with which the caller authenticated are still valid."""
@@ -198,7 +217,7 @@ class AccessControl:
         reason = self._denial(caller, method, permission, payload, "main")
         if not reason:
             return None
-        if reason is USERS_NOT_LOADED:
+        if reason in RETRYABLE_DENIALS:
             return reject(Code.RETRY, reason)
         if not is_access_probe(caller, method, payload):
             self._deny(caller, describe(method, payload), reason)
@@ -218,7 +237,11 @@ class AccessControl:
         # Calls for processes and operators need a login even with access control off, if one can be checked.
         is_reserved = permission is Permission.NODE or permission is Permission.OPERATOR
         if is_open and not (is_reserved and self.authenticates_processes):
-            return ""
+            reason = self.outdated_reason()  # Access control may be on by now.
+            if not reason or self._is_operator(caller):
+                return ""
+            # A process reads and writes keys only on behalf of a caller without a login.
+            return "" if self._is_node(caller) and method not in FRAME_KINDS else reason
 
         is_operator = self._is_operator(caller)
         if not is_operator and self._is_node(caller):
@@ -234,7 +257,7 @@ class AccessControl:
 
         if accounts is None:
             return USERS_NOT_LOADED
-        reason = self._role_denial(accounts, caller, permission, listener)
+        reason = self.outdated_reason() or self._role_denial(accounts, caller, permission, listener)
         if reason or method not in CALLS_WITH_PREFIX_CHECKS:
             return reason
         user = self._restricted_user(caller)
@@ -501,6 +524,8 @@ class AccessControl:
         accounts = self._accounts()
         if accounts is None:
             raise UsersNotLoaded(USERS_NOT_LOADED)
+        if reason := self.outdated_reason():
+            raise UsersNotLoaded(reason)
         if not accounts.enabled:
             return ""
         caller = authenticate_token(accounts, address, login)
@@ -557,7 +582,7 @@ class AccessControl:
                 reason = _operations_denial(user, request)
         what = describe_admin(request) if is_admin else method
         if reason:
-            return reason if reason is USERS_NOT_LOADED else self._deny(caller, what, reason, "grpc")
+            return reason if reason in RETRYABLE_DENIALS else self._deny(caller, what, reason, "grpc")
         if is_admin:
             self._audit.record(
                 "admin",

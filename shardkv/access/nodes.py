@@ -34,6 +34,8 @@ def node_denial(
         return f"{member} may send Raft messages to its own group only, not to {callee}"
     if method == "shard.waiters" and member.group != callee.group:
         return f"{member} may only report blocked reads to its own group"
+    if method == "kv.users" and member.group != callee.group:
+        return f"{member} may only copy the users from its own group"
     if method == RELAY and member.group != callee.group:
         return f"{member} may only relay calls through its own group"
     if method == "node.secret" and member.group != CONTROLLER_GID:

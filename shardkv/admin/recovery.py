@@ -37,7 +37,6 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.raft.replica import membership_of, wall_ms
 from shardkv.server.recovery.tail import Takeover, unproven_takeovers
-from shardkv.shardctrler.access._lost_changes import RECOVERY_WARNING
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
 from shardkv.shardctrler.nodes.state import name_of
@@ -95,8 +94,6 @@ async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> 
             if corruption := logs[survivor.data].corruption:
                 lines.append(f"{survivor.data}: kept the intact part of a corrupt log: {corruption}")
             lines.append(_describe(survivor, index, before))
-    if any(each.identity.gid == CONTROLLER_GROUP for each in survivors):
-        lines.append(RECOVERY_WARNING)
     return "\n".join([*lines, *_next_steps_on_nodes(survivors)])
 
 

@@ -2,7 +2,22 @@
 
 from __future__ import annotations
 
+from shardkv.admin.errors import Failed
 from shardkv.shardctrler.client import ControllerClient
+
+NOT_ENFORCED = "NotEnforced"  # The kind of the error.
+
+
+def require_enforced(controller: ControllerClient) -> None:
+    """Raise Failed if a group may still grant a permission that the client's last change has taken away."""
+    if controller.unconfirmed_groups:
+        groups = ", ".join(f"group {gid}" for gid in controller.unconfirmed_groups)
+        raise Failed(
+            f"the change is made, but the old permissions may still work in {groups}, where no majority with a "
+            f"leader has confirmed it (not confirmed by {', '.join(controller.unconfirmed)}). `shardkv status` "
+            "shows why. Repeat the command once that is solved",
+            kind=NOT_ENFORCED,
+        )
 
 
 def unconfirmed_warning(controller: ControllerClient) -> str:
@@ -11,5 +26,6 @@ def unconfirmed_warning(controller: ControllerClient) -> str:
         return ""
     return (
         f"the change is made, but is not confirmed by {', '.join(controller.unconfirmed)}. A process uses the "
-        "earlier users and permissions until it reaches the controllers: see `shardkv status`"
+        "earlier users and permissions until it hears from its group, or in release 0.17 from the controllers: "
+        "see `shardkv status`"
     )

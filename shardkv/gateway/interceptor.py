@@ -22,7 +22,7 @@ from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
 from shardkv.shardkv_pb2 import RenewRequest
-from shardkv.wire.calls import GRPC_PERMISSIONS, USERS_NOT_LOADED, Permission
+from shardkv.wire.calls import GRPC_PERMISSIONS, RETRYABLE_DENIALS, Permission
 from shardkv.wire.rpc.acceptor import OVER_QUOTA
 from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.rpc.handshake import ORIGIN
@@ -84,13 +84,22 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                         request = await _read_request(handler, context)
                     raise
                 request = await _read_request(handler, context)
+                if self._access.outdated_reason():
+                    await self._access.wait_if_behind()
                 self._admit_request(caller, path, request, context)
+                accounts = self._access.accounts
                 if not handler.response_streaming:
                     with call.executing(request.ByteSize):
-                        return self._charged(caller, await handler.unary_unary(request, context))
+                        reply = await handler.unary_unary(request, context)
+                        if self._is_outdated(accounts) and permission_for(path, request) is Permission.READ:
+                            await self._authorize_reply(caller, path, request)
+                        return self._charged(caller, reply)
                 async with self.calls.until_stop(), aclosing(handler.unary_stream(request, context)) as replies:
                     async for reply in replies:
-                        PRINCIPAL.get().recheck()
+                        self.calls.check_not_overdue()
+                        if self._is_outdated(accounts):
+                            await self._authorize_reply(caller, path, request)
+                            accounts = self._access.accounts
                         await context.write(self._charged(caller, reply))
             except Exception as error:
                 await _abort_with(context, path, error, request)
@@ -99,6 +108,15 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         if handler.response_streaming:
             return grpc.stream_stream_rpc_method_handler(serve, None, handler.response_serializer)
         return grpc.stream_unary_rpc_method_handler(serve, None, handler.response_serializer)
+
+    def _is_outdated(self, accounts: Accounts | None) -> bool:
+        """Whether these users have been replaced, or are about to be."""
+        return self._access.accounts is not accounts or bool(self._access.outdated_reason())
+
+    async def _authorize_reply(self, caller: Caller, path: str, request: Any) -> None:
+        """Raise CallFailed unless the caller may still get what it has requested."""
+        await self._access.wait_if_behind()
+        _check(self._access.grpc_rejection(caller, path, request))
 
     def _wrap_public(self, path: str, handler: Any) -> Any:
         """Wrap a method that needs no login, so that its errors have reasons too."""
@@ -139,6 +157,8 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     async def _admit_caller(self, path: str, context: Any, is_stream: bool) -> tuple[Caller, OpenCall]:
         """Authenticate and authorize the caller, and wait for the call's turn. Raises CallFailed."""
         access = self._access
+        if access.outdated_reason():
+            await access.wait_if_behind()
         connections = self._connections
         peer = context.peer()
         login = login_in(context.invocation_metadata())
@@ -193,7 +213,8 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     def _recheck(self, admitted_under: Accounts | None, caller: Caller, path: str, request: Any) -> None:
         """Raise CallFailed if an admitted call must not continue."""
         self.calls.check_not_overdue()
-        if self._access.accounts is not admitted_under:  # The users have changed since the call was admitted.
+        # While this replica is behind on the users, it executes no attempt and sends no reply.
+        if self._access.accounts is not admitted_under and not self._access.outdated_reason():
             _check(self._access.grpc_rejection(caller, path, request))
 
 
@@ -224,7 +245,7 @@ def _check(rejection: str) -> None:
         raise CallFailed(ErrorCode.DENIED, rejection, status=grpc.StatusCode.UNAUTHENTICATED)
     if rejection:
         raise CallFailed(
-            ErrorCode.NOT_REACHABLE if rejection is USERS_NOT_LOADED else ErrorCode.DENIED, rejection
+            ErrorCode.NOT_REACHABLE if rejection in RETRYABLE_DENIALS else ErrorCode.DENIED, rejection
         )
 
 

@@ -66,7 +66,7 @@ from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import SecretRotation, reject_rotation
 from shardkv.wire.security.secrets import Secrets, Verifier
 from shardkv.wire.security.tls import TlsFiles
-from shardkv.wire.status import Members, NodeReport, ReplicaStatus
+from shardkv.wire.status import NodeReport, ReplicaStatus
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural
@@ -342,7 +342,7 @@ class Supervisor:
             return await self._readiness.handle()
         if method == "node.users":
             refresh = partial(self._users.refresh, self._controller)
-            return await reply_to_users_poll(payload, self._users.version, refresh, Members())
+            return await reply_to_users_poll(payload, self._users.version, refresh)
         if method == "node.secret":
             return await self._secret_step(payload)
         if method == "node.found":

@@ -1,6 +1,6 @@
 """Reports the group's shards to the controllers for a disaster recovery (`shardctrler/recovery/`).
 
-The same call halts shards for a reassignment.
+The same call halts shards for a reassignment. The users alone also go to a peer that is behind.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ class HoldingsService(Service):
         self._replica, self._machine, self._host, self._tasks = replica, machine, host, tasks
 
     def handlers(self) -> dict[str, CallHandler]:
-        return {"kv.holdings": self._on_holdings}
+        return {"kv.holdings": self._on_holdings, "kv.users": self._on_users}
+
+    async def _on_users(self, payload: bytes) -> bytes:
+        return ok_reply(self._host.users_copy(may_be_behind=True))
 
     async def _on_holdings(self, payload: bytes) -> bytes:
         halt = ctl.Halt.FromString(payload)

@@ -25,8 +25,8 @@ class GroupHost(Protocol):
     async def refresh_users(self) -> None:
         """Fetch the latest users, if a controller replies soon."""
 
-    def users_copy(self) -> bytes:
-        """That copy, sealed for a controller. It is empty if there is none."""
+    def users_copy(self, may_be_behind: bool = False) -> bytes:
+        """That copy, sealed for another process, or empty. Raises Busy if a peer has a newer one."""
 
     def sample_cpu(self) -> tuple[int, int, int]:
         """The machine's id, its CPU usage in percent since the last call, and its number of CPUs. 0 means

@@ -96,7 +96,7 @@ async def test_commands_and_the_page_cover_a_leaving_group(world):
         assert page["problem_addresses"] == [dead.address]
         assert [each["is_leaving"] for each in page["groups"]] == [False, False, True]
         assert (await Console(world).type("status")).stdout.count("no answer") == 1
-        assert await UsersWait(controller, world._dialer, 2.0).unconfirmed() == [dead.address]
+        assert (await UsersWait(controller, world._dialer, 2.0).run()).unconfirmed == [dead.address]
         with pytest.raises(RotationFailed, match=dead.address):
             await _all_process_addresses(controller, world._dialer)
 
@@ -155,7 +155,7 @@ async def test_a_group_that_has_finished_and_stopped_is_not_called_even_during_a
         with mock.patch.object(SimDialer, "call", autospec=True, side_effect=SimDialer.call) as calls:
             for line in ("status", "admin check", "admin raise-level", "admin member list 2"):
                 await run(world, line)
-            await UsersWait(controller, world._dialer, 2.0).unconfirmed()
+            await UsersWait(controller, world._dialer, 2.0).run()
     called = {call.args[1] for call in calls.call_args_list}
     assert world.of(2)[0].address in called and finished.address not in called
 

@@ -84,12 +84,6 @@ def test_one_call_recovers_each_given_directory_once_and_no_other(replica, tmp_p
     assert [is_recovered(each) for each in (controller, group, other)] == [True, True, False]
 
 
-@pytest.mark.parametrize("gids", [[0], [0, 1], [1]])
-def test_only_the_recovery_of_a_controller_warns_of_lost_changes_of_access(replica, gids):
-    done = recover(*map(replica, gids))
-    assert done.exit_code == 0 and done.stdout.count("removed users") == (0 in gids)
-
-
 @pytest.mark.parametrize("has_node", [False, True])
 @pytest.mark.parametrize(
     "cause",

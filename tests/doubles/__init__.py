@@ -81,7 +81,7 @@ def dialer_double(call):
 
 
 def controller_double(**members):
-    return double_of(ControllerClient, **{"unconfirmed": ()} | members)
+    return double_of(ControllerClient, **{"unconfirmed": (), "unconfirmed_groups": ()} | members)
 
 
 def admin_session(**controller_members):

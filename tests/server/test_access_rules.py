@@ -6,7 +6,9 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any, ClassVar
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -562,11 +564,14 @@ def test_a_group_checks_with_the_controllers_before_it_serves(answer: Accounts |
             return answer
 
     class Replica:
+        membership = SimpleNamespace(is_recovering=False)
+
         async def wait_until_current(self) -> bool:
             return True
 
+    copy = AccountsFollower(None, AsyncMock(), secured=False)
     with pytest.raises(DataIsLost) if isinstance(answer, DataIsLost) else nullcontext():
-        asyncio.run(_confirm_membership(access, Replica(), Controller()))  # type: ignore[arg-type]
+        asyncio.run(_confirm_membership(access, Replica(), Controller(), copy))  # type: ignore[arg-type]
     assert access.admits_clients is not isinstance(answer, DataIsLost)
     assert (access.rejection(Caller(), "kv.read", b"") is None) is access.admits_clients
 

@@ -6,8 +6,6 @@ from unittest import mock
 
 import pytest
 
-from shardkv.process.cluster_wide.process_list import Processes
-from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.admin_requests import MAX_USERS_WAIT_SECONDS
@@ -15,11 +13,10 @@ from shardkv.shardctrler.client import ACCOUNT_OPERATIONS, AdminRefused, Control
 from shardkv.shardctrler.long_polls import LongPolls
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, ok_reply, reject
-from shardkv.wire.status import ReplicaStatus
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases
 from tests.shardctrler.sample_messages import request as revocation_of
-from tests.sim.cluster.hosts import SimGroupHost, group_handler
+from tests.sim.cluster.hosts import SimGroupHost
 from tests.sim.loop import world_time
 from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import Console
@@ -172,38 +169,6 @@ async def test_only_a_successful_change_with_a_timeout_waits(world):
         await change(world, set_user=new_user())
     await world.controller.change(pb.AdminRequest(set_auto=pb.SetAuto(mode="off")), 10.0)
     assert world_time() - began < MAX_SECONDS / 2
-
-
-@in_world(groups=(1,), users=True)
-async def test_replicas_of_an_older_version_are_awaited_by_their_status(world):
-    with group_handler("node.users", None), slow_long_polls(0.3):
-        for _ in range(2):
-            assert await change(world) < 0.3 + PROMPT_SECONDS
-            assert not behind(world) and not world.controller.unconfirmed
-        with mock.patch.object(SimGroupHost, "users_version", return_value=None):
-            assert await change(world) < 0.3 and not world.controller.unconfirmed
-
-
-@in_world(groups=(1,), users=True)
-async def test_controllers_of_an_older_version_are_awaited_by_their_status(world):
-    with mock.patch.dict(ControllerServer.HANDLERS):
-        del ControllerServer.HANDLERS["node.users"]
-        await change(world)
-    assert not behind(world) and not world.controller.unconfirmed
-
-
-@in_world(groups=(1,), users=True)
-async def test_the_supervisor_of_an_older_version_cannot_be_checked_and_is_not_named(world):
-    async def call(address, method, payload, timeout):
-        if method == "node.status":
-            return ok_reply(ReplicaStatus(revoked_certificates=0).encode())
-        return reject(Code.BAD_REQUEST, "no such call")
-
-    dialer = dialer_double(call=call)
-    processes = Processes(set(), {"node:1"}, needed={"node:1"}, others=set())
-    server = (await world.leader(CONTROLLER)).controller
-    with mock.patch("shardkv.process.cluster_wide.users_wait.list_processes", return_value=processes):
-        assert await UsersWait(server, dialer, MAX_SECONDS).unconfirmed() == []
 
 
 @pytest.mark.costly

@@ -40,6 +40,7 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     lease_soak.py          locks and registrations, with slow acquisitions and a long outage
     disaster_soak.py       recoveries and losses in the middle of changes of the map
     version_soak.py        versions and resumed watches, through upgrades and disasters
+    users_soak.py          users that lose permissions during partitions, restarts and recoveries
     verify_soak.py         `shardkv verify` under the faults of `soak.py`, which must raise no alarm
     raft_soak.py           one Raft group, with its log on a disk
     run_soaks.py           many seeds of each soak, for `make sim-soak`

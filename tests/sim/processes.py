@@ -88,5 +88,6 @@ class Settings:
     auto: str = ""  # The balancer's mode. If it is empty, groups do not report their load at all.
     preflight: bool = False  # The controllers run the preflight checks. Otherwise they allow every request.
     users: bool = False  # The replicas of groups keep copies of the users.
+    logins: bool = False  # With `users`, each replica also authorizes the callers in `World.logins`.
     corruption: bool = False  # The faults include corruption of files at rest: bit flips and bad sectors.
     twins: bool = False  # Each group has a twin that is reopened often (`checks/twins.py`). Soaks set this.

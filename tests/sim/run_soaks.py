@@ -39,6 +39,7 @@ SOAKS = {
     "strike": Soak("tests.sim.strike_soak"),
     "shared": Soak("tests.sim.shared_soak"),
     "verify": Soak("tests.sim.verify_soak"),
+    "users": Soak("tests.sim.users_soak"),
 }
 
 

@@ -32,6 +32,7 @@ SOAKS = {
     "raft": "tests.sim.raft_soak",
     "shared": "tests.sim.shared_soak",
     "strike": "tests.sim.strike_soak",
+    "users": "tests.sim.users_soak",
     "verify": "tests.sim.verify_soak",
     "version": "tests.sim.version_soak",
 }

@@ -25,7 +25,7 @@ from shardkv.process.exit_report import ExitReason, as_corruption
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.options import ProcessOptions
 from shardkv.process.serving import wiring
-from shardkv.process.serving.user_sources import GroupUsers
+from shardkv.process.serving.user_sources import ControllerUsers, GroupUsers
 from shardkv.process.serving.wiring import (
     Interfaces,
     build_controller_server,
@@ -55,6 +55,7 @@ from shardkv.state.machine import ShardMachine, recovery_command
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.security.auth import Login
 from shardkv.wire.security.secrets import Secrets
 from tests.sim import loop
 from tests.sim.checks.durability import DurabilityChecker
@@ -64,6 +65,7 @@ from tests.sim.cluster.engine import SimEngine, TwinEngine, recover_image
 from tests.sim.cluster.entrance import Entrance
 from tests.sim.cluster.hosts import SimControllerHost, SimGroupHost
 from tests.sim.cluster.inspection import Inspection
+from tests.sim.cluster.logins import LoginGate
 from tests.sim.cluster.trace import Trace
 from tests.sim.environment.certificates import TlsNetwork
 from tests.sim.environment.disk import SimDisk
@@ -104,6 +106,7 @@ class World(Inspection):
         self.on_refused: Callable[[Process], None] = lambda process: None
         # If this is set, the groups that start afterwards authorize and batch their calls, as real ones do.
         self.entrance: Entrance | None = None
+        self.logins: dict[str, Login | None] = {}  # The login of each client's address (`Settings.logins`).
         self.start_ms = START_MS  # The time of day at which the world began. Raising it steps all clocks.
         self.deaths = 0  # This counts the processes that died of a disk fault or at a crash point.
         self.joining = Counter[int]()  # This counts the joins in progress for each group.
@@ -200,9 +203,10 @@ class World(Inspection):
         node = server.replica.node
         transport = process.transport
         has_entrance = self.entrance is not None and process.gid != CONTROLLER
+        handle = partial(self.entrance.handle, server) if has_entrance else server.handle
         self.network.listen(
             host,
-            partial(self.entrance.handle, server) if has_entrance else server.handle,
+            partial(server.host.login_gate.handle, handle) if self.settings.logins else handle,
             lambda method, batch: node.receive(transport.unpack(batch, method)),
             transport.broke,
             transport.arriving,
@@ -281,12 +285,24 @@ class World(Inspection):
         replica.attach(replace(server.hooks, on_fault=partial(self._faulted, process, host, directory)))
         if self.settings.users and process.gid == CONTROLLER:
             server.host.server, server.host.dialer = server, server.outward_dialer
-        if self.settings.users and process.gid != CONTROLLER:
-            options = ProcessOptions(process.replica, (), Path(), CLUSTER, process.gid, process.configured)
-            users = GroupUsers(server, options, interfaces, Secrets(), Mock(), lambda: None, lambda ids: None)
-            server.host.users = users
-            replica.node.spawn(_cancel_at_stop(users.tasks))
+        if self.settings.logins or (self.settings.users and process.gid != CONTROLLER):
+            self._follow_users(process, server, interfaces)
         return server
+
+    def _follow_users(
+        self, process: Process, server: ControllerServer | GroupServer, interfaces: Interfaces
+    ) -> None:
+        options = ProcessOptions(process.replica, (), Path(), CLUSTER, process.gid, process.configured)
+        if self.settings.logins:
+            options = replace(options, tls=Mock())  # Only a cluster with TLS or a secret has access control.
+        gate = server.host.login_gate = LoginGate(self.logins)
+        rest = Secrets(), Mock(), gate.on_change, lambda ids: None
+        if process.gid == CONTROLLER:
+            users = ControllerUsers(server, options, interfaces.directory, *rest)
+        else:
+            users = server.host.users = GroupUsers(server, options, interfaces, *rest)
+        gate.access = users.authorizer
+        server.replica.node.spawn(_cancel_at_stop(users.tasks))
 
     def used_bytes(self, process: Process) -> int:
         """The bytes of the running replicas on this process's disk."""

@@ -13,7 +13,8 @@ from shardkv.wire.util.text import format_mib
 # These calls change no data. Any other may have had its effect by the time that it has a reply.
 READ_ONLY_CALLS = frozenset(
     [method for method, call in CALLS.items() if call.permission in (Permission.READ, Permission.USER)]
-    + ["kv.undecided", "kv.holdings", "kv.log", "kv.view", "shard.pull", "ctl.export", "ctl.accounts"]
+    + ["kv.undecided", "kv.holdings", "kv.log", "kv.view", "shard.pull"]
+    + ["ctl.export", "ctl.accounts", "ctl.users"]
 )
 
 

@@ -138,6 +138,7 @@ class ServerStream(Stream):
         self._channel = Channel()
         self.caller = UNAUTHENTICATED_CALLER
         self._fast_paths: dict[str, FastPath] = {}  # The results of `Authorizer.fast_path`, by method.
+        self._rechecks = 0  # This counts the changes of the users, to detect one during a call.
         self._parser.limit_payloads = True
         self._welcomed = False
         # Whether the caller has only a certificate, and the audit log does not show yet that it was accepted.
@@ -437,6 +438,7 @@ class ServerStream(Stream):
         already rejected.
         """
         self._fast_paths.clear()
+        self._rechecks += 1
         if self._inbound.auth_state is AuthState.KNOWN:
             self._announce_quota(self._inbound.owner)
         if self._welcomed and not self._authorizer.is_login_valid(self.caller):
@@ -466,20 +468,31 @@ class ServerStream(Stream):
         self._running_bytes += size
         is_batched = False
         if self._batch_handler is not None:
-            on_reply = partial(self._on_batch_reply, number, method, size)
+            on_reply = partial(self._on_batch_reply, number, method, payload, self._rechecks)
             is_batched = self._batch_handler(method, payload, self._inbound.owner, on_reply)
         if not is_batched:
-            task = self._loop.create_task(self._run_call(number, method, payload))
+            task = self._loop.create_task(self._run_call(number, method, payload, self._rechecks))
             self._tasks.add(task)
             task.add_done_callback(partial(self._on_task_done, size))
 
-    def _on_batch_reply(self, number: int, method: str, size: int, reply: bytes) -> None:
+    def _on_batch_reply(self, number: int, method: str, payload: bytes, rechecks: int, reply: bytes) -> None:
         if self._transport is not None:
             reply = self._within_limits(method, reply)
+            if rechecks != self._rechecks:
+                reply = self._late_rejection(method, payload) or reply
             if method not in self._fast_paths:  # A caller with a fast path has no quota.
                 self._authorizer.charge_reply(self.caller, len(reply))
             self._reply(number, reply)
-        self._end_call(size)
+        self._end_call(len(payload))
+
+    def _late_rejection(self, method: str, payload: bytes) -> bytes | None:
+        """Authorize a user's read again, because the users have changed during the call.
+
+        A replica that lags admits a read by its old users, and may then catch up on both users and data.
+        """
+        if method not in READ_ONLY_CALLS or self.caller.member is not None or self.caller.operator:
+            return None
+        return recheck_permissions(self._authorizer, self.caller, method, payload)
 
     def _on_task_done(self, size: int, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -521,7 +534,7 @@ class ServerStream(Stream):
         holds_memory = self._running and self._inbound.buffered_bytes
         return not (holds_memory and self._inbound.acceptor.is_memory_tight)
 
-    async def _run_call(self, number: int, method: str, payload: bytes) -> None:
+    async def _run_call(self, number: int, method: str, payload: bytes, rechecks: int) -> None:
         OWNER.set(self._inbound.owner)
         CONNECTION.set(self._held)
         try:
@@ -532,6 +545,8 @@ class ServerStream(Stream):
             return
         if method in LONG_POLLS:
             reply = recheck_permissions(self._authorizer, self.caller, method, payload) or reply
+        elif rechecks != self._rechecks:
+            reply = self._late_rejection(method, payload) or reply
         if method not in self._fast_paths:
             self._authorizer.charge_reply(self.caller, len(reply))
         self._reply(number, reply)

@@ -120,8 +120,10 @@ class ControllerProcess(ServerProcess):
     async def preflight(self, request: pb.AdminRequest, draft: Draft | None = None) -> str:
         return await self._preflight.check(request, draft)
 
-    async def wait_for_users(self, request: pb.AdminRequest, timeout: float) -> list[str]:
-        unconfirmed = await UsersWait(self.server, self.server.outward_dialer, timeout).unconfirmed()
+    async def wait_for_users(
+        self, request: pb.AdminRequest, timeout: float, groups_timeout: float
+    ) -> pb.AdminReply:
+        unconfirmed = await UsersWait(self.server, self.server.outward_dialer, timeout).run(groups_timeout)
         if request.HasField("revoke"):
             await asyncio.sleep(min(GRACE_SECONDS, timeout))  # The controllers close the connections only now.
         return unconfirmed

@@ -84,7 +84,10 @@ class GroupProcess(ServerProcess):
         metrics.export(partial(read_snapshot_metrics, server.snapshots))
 
     def _add_grpc_services(self, grpc_server: Any) -> None:
-        kv = KVService(self.server, self._gateway, lambda: self._authorizer.admits_clients)
+        access = self._authorizer
+        kv = KVService(
+            self.server, self._gateway, lambda: access.admits_clients and not access.outdated_reason()
+        )
         kv_grpc.add_KVServicer_to_server(kv, grpc_server)
         if self._is_controller_proxy:
             resources, rng = self._resources, self._resources.interfaces.rng
@@ -118,8 +121,8 @@ class GroupProcess(ServerProcess):
     async def refresh_users(self) -> None:
         await self._authorizer.refresh()
 
-    def users_copy(self) -> bytes:
-        return self._users.sealed_copy()
+    def users_copy(self, may_be_behind: bool = False) -> bytes:
+        return self._users.sealed_copy(may_be_behind)
 
     def sample_cpu(self) -> tuple[int, int, int]:
         return self._cpu.sample()

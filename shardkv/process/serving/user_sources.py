@@ -14,12 +14,13 @@ from functools import partial
 
 from google.protobuf.message import DecodeError
 
-from shardkv.access.accounts import ACCOUNTS, AccountsFollower
+from shardkv.access.accounts import ACCOUNTS, RETRY_SECONDS, AccountsFollower
 from shardkv.access.authorizer import AccessControl
+from shardkv.access.peer_users import PeerUsers
 from shardkv.process.options import ProcessOptions
 from shardkv.process.serving.wiring import Interfaces
 from shardkv.raft.disk import Unreadable
-from shardkv.raft.errors import StorageError
+from shardkv.raft.errors import Busy, StorageError
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.replica import Replica
 from shardkv.server.group import GroupServer
@@ -33,6 +34,7 @@ from shardkv.shardctrler.client import (
     DataIsLost,
 )
 from shardkv.shardctrler.server import ControllerServer
+from shardkv.wire.calls import USERS_NOT_LOADED
 from shardkv.wire.security.auth import Audit
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
@@ -84,6 +86,7 @@ class ControllerUsers:
             audit,
             refresh=server.refresh_users,
             users_lost_reason=server.foreign_groups.login_failure_reason,
+            outdated_reason=server.outdated_users_reason,
         )
         self.tasks = [asyncio.create_task(self._store_revocations())]
 
@@ -139,6 +142,12 @@ class GroupUsers:
         client.member = server.claim
         if not self._has_tls:
             client.unseal = partial(unseal, secrets, ACCOUNTS)
+        self._peers = PeerUsers(copy, server.replica, interfaces.dialer, client.unseal)
+        if self._has_tls or secrets:  # Otherwise there is no access control, and anybody could pose as a peer.
+            piggyback = interfaces.transport.piggyback
+            piggyback.announce(copy.version() or 0)
+            piggyback.on_newer, copy.on_stored = self._peers.on_announcement, piggyback.announce
+        self._gate, self._was_recovered = server.gate, server.gate.is_recovering
         self.authorizer = AccessControl(
             lambda: copy.accounts,
             options.member,
@@ -147,43 +156,65 @@ class GroupUsers:
             options.limits,
             audit,
             refresh=partial(copy.refresh, client),
+            outdated_reason=self._outdated_reason,
             migration_target=partial(target_gid, server.machine),
             admits_clients=False,
         )
         self.tasks = [
             asyncio.create_task(copy.follow(client)),
-            asyncio.create_task(_confirm_membership(self.authorizer, server.replica, client)),
+            asyncio.create_task(self._peers.follow()),
+            asyncio.create_task(_confirm_membership(self.authorizer, server.replica, client, copy)),
         ]
         for task in self.tasks:
             task.add_done_callback(partial(_on_task_done, server.replica))
 
+    def _outdated_reason(self) -> str:
+        # The survivor of a recovery may have missed a change, and has no peer that would announce it.
+        is_in_doubt = self._was_recovered and not self.authorizer.admits_clients and not self._gate.is_closed
+        return USERS_NOT_LOADED if is_in_doubt or self._peers.is_behind else ""
+
     def version(self) -> int | None:
-        """The version of the copy, or None if there is none."""
+        """The version of the stored copy, or None if there is none."""
         return self._copy.version()
 
-    def sealed_copy(self) -> bytes:
-        """The encoded copy, which is encrypted unless TLS protects it on its way. Empty if there is none."""
+    def sealed_copy(self, may_be_behind: bool = False) -> bytes:
+        """The encoded copy, which is encrypted unless TLS protects it on its way. Empty if there is none.
+
+        Raises Busy if a peer has a newer one.
+        """
+        if self._peers.is_behind and not may_be_behind:
+            raise Busy(USERS_NOT_LOADED)
         if self._copy.accounts is None:
             return b""
         encoded = self._copy.accounts.encode()
         return encoded if self._has_tls else seal(self._secrets, ACCOUNTS, encoded)
 
 
-async def _confirm_membership(authorizer: AccessControl, replica: Replica, client: ControllerClient) -> None:
+async def _confirm_membership(
+    authorizer: AccessControl, replica: Replica, client: ControllerClient, copy: AccountsFollower
+) -> None:
     """Admit clients once the controllers confirm that the group is in the cluster, or cannot be reached.
 
     A group's disks may come back after an admin has declared its data lost (`shardctrler/recovery/loss.py`). By
     then other groups have its shards, but clients with an old map would still be routed to this one. In that
-    case this raises DataIsLost.
+    case this raises DataIsLost. A recovered group waits for the controllers, because it needs their users.
     """
+    was_recovered = replica.membership.is_recovering
     if not await replica.wait_until_current():  # The group's last join may be in the log but not yet applied.
         return
-    try:
-        await client.accounts(0, 0.0, CONFIRM_SECONDS, latest=True)
-    except DataIsLost:
-        raise
-    except (AccessDenied, BadQuery, ControllerUnavailable, DecodeError, ValueError) as error:
-        log.warning("no controller says whether this group is still in the cluster, so it serves: %s", error)
+    while True:
+        try:
+            await copy.update(await client.accounts(0, 0.0, CONFIRM_SECONDS, latest=True))
+            break
+        except DataIsLost:
+            raise
+        except (AccessDenied, BadQuery, ControllerUnavailable, DecodeError, ValueError) as error:
+            if not was_recovered:
+                log.warning(
+                    "no controller says whether this group is still in the cluster, so it serves: %s", error
+                )
+                break
+            await asyncio.sleep(RETRY_SECONDS)
     authorizer.admits_clients = True
 
 

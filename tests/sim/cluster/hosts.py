@@ -9,6 +9,7 @@ from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.raft.replica import voters
 from shardkv.server.group import GroupServer
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.status import ReplicaStatus
@@ -37,8 +38,8 @@ class SimGroupHost(SimHost):
         if self.users is not None:
             await self.users.authorizer.refresh()
 
-    def users_copy(self):
-        return self.users.sealed_copy() if self.users is not None else b""
+    def users_copy(self, may_be_behind=False):
+        return self.users.sealed_copy(may_be_behind) if self.users is not None else b""
 
     def sample_cpu(self):
         return 0, 0, 0
@@ -60,8 +61,10 @@ class SimControllerHost(SimHost):
     async def preflight(self, request, draft=None):
         return await self._checks.check(request, draft) if self._checks else ""
 
-    async def wait_for_users(self, request, timeout):
-        return await UsersWait(self.server, self.dialer, timeout).unconfirmed() if self.server else []
+    async def wait_for_users(self, request, timeout, groups_timeout):
+        if self.server is None:
+            return pb.AdminReply()
+        return await UsersWait(self.server, self.dialer, timeout).run(groups_timeout)
 
     def keeping_connected(self, request):
         return nullcontext()

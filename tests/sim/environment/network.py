@@ -28,6 +28,7 @@ from random import Random
 from typing import Any
 
 from shardkv.raft.bypass import Bypasses
+from shardkv.raft.piggyback import Piggyback
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, ReplyCallback, Unreachable
@@ -582,6 +583,7 @@ class SimTransport:
         self._incarnation, self._incarnations = incarnation, dict[int, int]()
         self.on_unreachable: Callable[[int], None] = lambda node: None
         self.on_arriving: Callable[[int, int], bool] = lambda sender, term: True
+        self.piggyback = Piggyback()
         self._bypasses = Bypasses[str](lambda: asyncio.get_running_loop().time())
         self._last_batch: dict[str, tuple[int, int]] = {}  # The sender and the term, by the sender's address.
 
@@ -619,17 +621,18 @@ class SimTransport:
 
     def _pack(self, envelope: Envelope) -> bytes:
         to_incarnation = envelope.to_incarnation or self._incarnations.get(envelope.to, 0)
-        return encode_batch(
-            self._cluster, self._group, self._host.name, [envelope], self._incarnation, to_incarnation
-        )
+        address = self._host.name + self.piggyback.suffix
+        return encode_batch(self._cluster, self._group, address, [envelope], self._incarnation, to_incarnation)
 
     def unpack(self, payload: bytes, method: str = "raft") -> list[Envelope]:
         try:
-            address, envelopes = decode_batch(self._cluster, self._group, payload)
+            field, envelopes = decode_batch(self._cluster, self._group, payload)
         except MalformedBatch:
             assert self._network.sent["flipped"], "a Raft batch is malformed although no bit was flipped"
             return []
+        address = field.partition(" ")[0]
         for envelope in envelopes:
+            self.piggyback.receive(envelope.sender, field)
             self._peers.setdefault(envelope.sender, address)
             if method != BYPASS:
                 self._last_batch[address] = envelope.sender, envelope.term
