@@ -29,6 +29,7 @@ from shardkv.shardctrler.codec import decode_change, decode_config, group_from_p
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, Incarnation
 from shardkv.wire.calls import (
+    USERS_IN_DOUBT,
     WITHOUT_SIZES,
     Code,
     Dialer,
@@ -222,7 +223,7 @@ class _HedgedRequest:
 
     def __init__(self, dialer: Dialer, method: str, payload: bytes, deadline: float, is_firm: bool) -> None:
         """Unless the deadline `is_firm`, a transfer that is in progress then may finish."""
-        self._dialer, self._method, self._payload = dialer, method, payload
+        self._dialer, self.method, self._payload = dialer, method, payload
         self._loop = asyncio.get_running_loop()
         self.deadline = deadline
         self._firm_deadline = deadline if is_firm else inf
@@ -265,7 +266,7 @@ class _HedgedRequest:
         remaining = self.deadline - self._loop.time()
         try:
             return await attempts.attempt(
-                self._dialer, address, self._method, self._payload, remaining, self._firm_deadline
+                self._dialer, address, self.method, self._payload, remaining, self._firm_deadline
             )
         except Unreachable as error:
             return error
@@ -825,6 +826,8 @@ class ControllerClient:
                         if rejection.reason is not Reason.NEW_LEADER:  # No other controller could answer.
                             self._leader.on_failure(address, self._candidates(tried))
             self.current_failure = failures.as_error()
+            if hedged.method == "ctl.rebuild" and USERS_IN_DOUBT in self.current_failure.tried:
+                raise AccessDenied(USERS_IN_DOUBT)  # Other calls wait for a rebuild, but this one cannot.
             if untried:
                 self._leader.on_reply(untried.pop())
                 continue

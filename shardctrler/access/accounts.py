@@ -9,7 +9,7 @@ A user without prefixes may use every key. Users authenticate with a token, of w
 control is enabled, and enabling it requires an admin who can log in afterwards.
 
 A restore adds its users as *disabled* ones, because any of them may have been removed after the last record of
-the accounts. They are kept apart from `users`, so a login is checked as if they did not exist.
+the accounts. They are kept apart from `users`, so they have no permission.
 
 The accounts also list the revoked certificates. That list only grows, so its copies are united.
 """
@@ -97,6 +97,10 @@ class Accounts:
     def all_users(self) -> dict[str, User]:
         return self.users | self.disabled_users
 
+    def find_user(self, name: str) -> User | None:
+        """The user with this name, even if it is disabled."""
+        return self.users.get(name) or self.disabled_users.get(name)
+
     def next_version(self) -> Accounts:
         """The same accounts with a higher version, so that servers that have this version fetch them again."""
         return replace(self, version=self.version + 1)
@@ -111,7 +115,7 @@ class Accounts:
                 RejectionCode.BAD_USER,
                 f"use 1 to {MAX_USER_NAME_LENGTH} printable characters without a colon for a user name",
             )
-        existing = self.users.get(name) or self.disabled_users.get(name)
+        existing = self.find_user(name)
         if existing is None and len(self.users) + len(self.disabled_users) >= MAX_USERS:
             raise AdminRejection(
                 RejectionCode.TOO_MANY_USERS, f"there are already {MAX_USERS} users, which is the limit"
@@ -207,7 +211,7 @@ class Accounts:
         return replace(self, version=self.version + 1, users=exported.users, quotas=exported.quotas)
 
     def with_quota(self, request: pb.Quota) -> Accounts:
-        user = self.users.get(request.user) or self.disabled_users.get(request.user)
+        user = self.find_user(request.user)
         if request.user and user is None:
             raise AdminRejection(RejectionCode.UNKNOWN_USER, f"there is no user {request.user!r}")
         if user is not None and user.role is Role.ADMIN:

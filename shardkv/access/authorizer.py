@@ -18,7 +18,7 @@ from typing import Any
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.audit import ADMIN_CALLS, describe, describe_admin, is_access_probe, is_time_probe
-from shardkv.access.callers import authenticate_token, user_of
+from shardkv.access.callers import authenticate_token, is_disabled, user_of
 from shardkv.access.forwarding import admit_forwarded, forwarding_denial
 from shardkv.access.login_advice import login_advice
 from shardkv.access.nodes import node_denial
@@ -171,7 +171,7 @@ class AccessControl:
             raise UsersNotLoaded(reason)
         if self.outdated_reason() is USERS_IN_DOUBT:  # A newer token must not be reported as a wrong one.
             raise UsersNotLoaded(USERS_IN_DOUBT)
-        user = accounts.users.get(name)
+        user = accounts.find_user(name)  # A disabled user logs in only to be told that it is disabled.
         return user.verifier if user is not None else None
 
     async def wait_if_behind(self) -> None:
@@ -305,8 +305,7 @@ class AccessControl:
         """Why the caller's role lacks a permission, or an empty string if it has it."""
         user = user_of(accounts, caller)
         if user is None:
-            is_disabled = caller.user in accounts.disabled_users
-            return login_advice(caller, permission, listener, is_disabled)
+            return login_advice(caller, permission, listener, is_disabled(accounts, caller))
         if user.role is Role.ADMIN or permission is Permission.USER:
             return ""
         if permission is Permission.ADMIN or permission is Permission.OPERATOR:

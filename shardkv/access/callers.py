@@ -9,11 +9,17 @@ from shardkv.wire.security.auth import Caller, Login
 def authenticate_token(
     accounts: Accounts | None, address: str, login: Login | None, serial: str = ""
 ) -> Caller:
-    """Authenticate a name and a token that a browser or a gRPC client has sent."""
-    user = accounts.users.get(login.name) if accounts is not None and login is not None else None
+    """Authenticate a name and a token that a browser or a gRPC client has sent. The user may be disabled."""
+    user = accounts.find_user(login.name) if accounts is not None and login is not None else None
     if user is None or login is None or user.verifier is None or not user.verifier.matches(login.token):
         return Caller(address, wrong_login=login is not None, serial=serial)
     return Caller(address, user=user.name, verifier=user.verifier, serial=serial)
+
+
+def is_disabled(accounts: Accounts, caller: Caller) -> bool:
+    """Whether the caller has proved to be a disabled user. Nobody else may learn that this user exists."""
+    user = accounts.disabled_users.get(caller.user)
+    return user is not None and caller.verifier in (None, user.verifier)
 
 
 def user_of(accounts: Accounts, caller: Caller) -> User | None:

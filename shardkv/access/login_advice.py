@@ -17,10 +17,10 @@ def login_advice(caller: Caller, permission: Permission, listener: str, is_disab
     """Explain to an unknown caller what its login lacks, and how to log in at the listener that it used."""
     if caller.unreadable_login:
         return LOGIN_NOT_UNDERSTOOD
-    if caller.wrong_login or caller.verifier is not None:
-        return WRONG_LOGIN
     if is_disabled:
         return f"user {caller.user!r} is disabled since a restore: ask an admin for `shardkv admin user enable`"
+    if caller.wrong_login or caller.verifier is not None:
+        return WRONG_LOGIN
     if caller.user:
         return (
             f"this cluster has no user {caller.user!r}, which is the name in the certificate: log in with a "

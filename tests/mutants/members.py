@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from shardkv.access.peer_users import PeerUsers
 from shardkv.client.transport.replica_selector import ExcludedReplicas
 from shardkv.process.serving import user_sources
 from shardkv.raft.monitoring.stall import StallDetector
@@ -17,6 +18,14 @@ def the_copy_of_the_users_has_its_own_list_of_controllers(patch: pytest.MonkeyPa
     patch.setattr(
         user_sources, "ControllerClient", lambda shared, *rest: ControllerClient(shared.configured, *rest)
     )
+
+
+def a_replica_ignores_the_newer_users_of_its_peers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PeerUsers, "on_announcement", lambda self, sender, version: None)
+
+
+def a_recovered_controller_trusts_its_users(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ControllerServer, "outdated_users_reason", lambda self: "")
 
 
 def a_removed_controller_reports_no_change(patch: pytest.MonkeyPatch) -> None:

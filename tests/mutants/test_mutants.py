@@ -71,7 +71,17 @@ from tests.raft import (
 from tests.server import test_group_commit, test_migration, test_reply_limits, test_watches
 from tests.server import test_transactions as steps
 from tests.shardctrler import test_controller
-from tests.sim import lock_order, loop, lost_groups, raft_soak, raft_walk, snapshotting, soak, strike_soak
+from tests.sim import (
+    lock_order,
+    loop,
+    lost_groups,
+    raft_soak,
+    raft_walk,
+    snapshotting,
+    soak,
+    strike_soak,
+    users_soak,
+)
 from tests.sim.models import migration_chain
 from tests.sim.raft import operators
 from tests.sim.workloads import watches as watching
@@ -114,6 +124,10 @@ def strikes_scenario(seed: int) -> None:
     strike_soak.run_seed(seed)
 
 
+def users_scenario(seed: int) -> None:
+    users_soak.run_seed(seed)
+
+
 def watchers_scenario(seed: int) -> None:
     loop.run(watching.scenario(seed), limit=soak.LIMIT_SECONDS)
 
@@ -141,7 +155,7 @@ def lost_groups_scenario(seed: int) -> None:
     loop.run(lost_groups.scenario(seed), limit=lost_groups.LIMIT_SECONDS)
 
 
-SLOW = (cluster_scenario, lost_groups_scenario, strikes_scenario, watchers_scenario)
+SLOW = (cluster_scenario, lost_groups_scenario, strikes_scenario, users_scenario, watchers_scenario)
 
 
 # ---- How a mutant is found
@@ -527,6 +541,8 @@ MUTANTS: dict[Patch, Finder] = {
     members.a_removed_controller_reports_no_change: invariant(
         replaced.test_a_removed_controller_that_still_runs_redirects_its_callers
     ),
+    members.a_replica_ignores_the_newer_users_of_its_peers: walk(users_scenario, 10),
+    members.a_recovered_controller_trusts_its_users: walk(users_scenario, 20),
     members.a_truncated_membership_stays_in_effect: walk(strikes_scenario, 30, first_seed=5),
     members.heartbeats_count_as_progress: invariant(
         replaced.test_clients_leave_a_stalled_follower, "disk full"
