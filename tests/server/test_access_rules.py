@@ -223,6 +223,8 @@ SCAN_BROKEN = frame(frames.READ, (SCAN_OP, b"app/", b"?"), (GET, b"other", b""))
         (node(2), "node.forward", b"\xff", False),
         # Only the callee's own group may make the last hop.
         *((node(group), "node.forward", relayed("shard.pull", PULL, ""), group == 1) for group in (1, 2)),
+        *((node(group), "kv.users", b"", group == 1) for group in (0, 1, 2)),
+        (caller("root"), "kv.users", b"", False),
         (node(0), "kv.holdings", b"", True),
         (node(2), "kv.holdings", b"", False),
         (caller("root"), "kv.holdings", b"", False),
