@@ -37,6 +37,7 @@ OWN_GROUP_ONLY = {
     "node.users",
     "ctl.rebuild",
     "kv.holdings",
+    "kv.users",
     "shard.waiters",
     "raft.members",
     "raft.report",
