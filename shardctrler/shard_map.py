@@ -19,7 +19,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.util.immutable import immutable
 from shardkv.wire.util.text import plural
 
@@ -71,12 +70,16 @@ def shortest_separator(low: bytes, high: bytes) -> bytes:
     return high
 
 
-def successor_key(key: bytes, max_bytes: int) -> bytes:
-    """The smallest key above `key` that has at most `max_bytes`, or an empty key if there is none."""
-    if len(key) < max_bytes:
-        return key + b"\0"
-    # No byte can be appended, so increment the last byte that is not 0xff, and drop what follows it.
-    return after_prefix(key[:max_bytes])
+def boundary_between(low: bytes, high: bytes) -> bytes:
+    """A short boundary between two stored keys that contains neither of them, or b"" if there is none.
+
+    Every user can read the map, and a key may be a secret, such as the id of a session. There is no such
+    boundary if the keys differ only in their last bytes, or if one is a prefix of the other.
+    """
+    key = shortest_separator(low, high)
+    if key == high:
+        key = low[: len(high)] + b"~"  # For example, "k10~" lies between "k109" and "k11".
+    return key if low < key < high and not key.startswith(low) else b""
 
 
 def quote_key(key: bytes) -> str:

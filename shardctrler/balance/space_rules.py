@@ -5,10 +5,9 @@ from __future__ import annotations
 from shardkv.shardctrler.balance.decision import BalanceOperation, Steps
 from shardkv.shardctrler.balance.loads import ShardLoad
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.split_keys import has_sequential_keys
+from shardkv.shardctrler.balance.split_keys import find_tail_key, has_sequential_keys
 from shardkv.shardctrler.balance.view import ClusterView
-from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
-from shardkv.shardctrler.shard_map import Gid, Shard, quote_key, successor_key
+from shardkv.shardctrler.shard_map import Gid, Shard, quote_key
 from shardkv.wire.util.text import format_mib
 
 
@@ -84,13 +83,12 @@ def split_tails(view: ClusterView) -> Steps[None]:
                 f"shard {shard.id} of group {source} gets sequential keys, so all inserts go to one group at a "
                 "time. To spread them, begin the keys with a part that varies, such as a hash"
             )
-            _split_tail(view, shard, load, largest=max(map(max, keys)))
+            _split_tail(view, shard, load, find_tail_key(keys))
 
 
-def _split_tail(view: ClusterView, shard: Shard, load: ShardLoad, largest: bytes) -> None:
+def _split_tail(view: ClusterView, shard: Shard, load: ShardLoad, boundary: bytes) -> None:
     """Split a shard above its largest key, if its group has too much data. No limit on moves applies."""
     fill = view.fill(shard.gid)
-    boundary = successor_key(largest, MAX_SPLIT_KEY_BYTES)
     targets = [gid for gid in view.targets if view.is_unchanged(gid) and view.fill(gid) < fill]
     if (
         targets
@@ -103,7 +101,7 @@ def _split_tail(view: ClusterView, shard: Shard, load: ShardLoad, largest: bytes
     ):
         target = min(targets, key=view.fill)
         reason = (
-            f"sequential keys; those above {quote_key(largest)} go to group {target}, which has the least data"
+            f"sequential keys; those above {quote_key(boundary)} go to group {target}, which has the least data"
         )
         view.add(BalanceOperation("tail", shard.id, reason, boundary, target), load.work)
 

@@ -28,7 +28,7 @@ from itertools import pairwise
 from math import ceil
 
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.shard_map import Shard, shortest_separator
+from shardkv.shardctrler.shard_map import Shard, boundary_between
 from shardkv.wire.kv.frames import after_prefix
 
 Samples = Sequence[Sequence[bytes]]
@@ -93,13 +93,24 @@ def find_split_key(shard: Shard, windows: Samples, wanted: float) -> tuple[bytes
         if not is_balanced or not _divides_each(sorted_windows, high):
             continue
         prefix = _common_prefix(low, high)
-        split_key = shortest_separator(low, high)
-        if not _divides_each(_with_prefix(without_bounds, prefix), split_key):
+        split_key = boundary_between(low, high)
+        if not split_key or not _divides_each(_with_prefix(without_bounds, prefix), split_key):
             continue
         # A prefix may cut off a part of a queue, so the wider neighbourhoods have to be checked too.
         if not any(_will_be_left_behind(each, split_key) for each in _neighbourhoods(without_bounds, prefix)):
             return split_key, fraction
     return None
+
+
+def find_tail_key(windows: Samples) -> bytes:
+    """A split key that sequential keys will pass within about one window, or b"" if there is none.
+
+    It is the largest sample, rounded up at the first byte that changes within a window, so that the map shows
+    no whole key. A carry changes an earlier byte, so the window with the longest common prefix counts.
+    """
+    largest = max(map(max, windows))
+    common_bytes = max(len(_common_prefix(*_edges(sorted(window)))) for window in windows)
+    return after_prefix(largest[: min(common_bytes + 1, len(largest) - 1)])
 
 
 def _scan_bounds(shard: Shard, keys: Sequence[bytes]) -> set[bytes]:

@@ -20,9 +20,10 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Config, Shard, shortest_separator
+from shardkv.shardctrler.shard_map import Config, Shard, boundary_between
 
 PRINTABLE, ALL_BYTES = range(0x20, 0x7F), range(0x100)
+SIBLING_KEYS = 256  # So many keys may differ only in their last byte, and then have no boundary between them.
 DIGITS = 4  # The number of leading bytes of a key that determine its position in a range.
 # A split is rejected in these ways if another command, or the balancer, has changed the shard meanwhile.
 CONFLICTS = (RejectionCode.KEY_OUTSIDE_SHARD, RejectionCode.UNKNOWN_SHARD)
@@ -183,9 +184,10 @@ async def _median(
     rank = total // 2
     before, start = max(page for page in pages if page[0] < max(rank, 1))
     limit = min(rank - before, pages[1][0] if len(pages) > 1 else rank) + 1
-    keys = [shard.start] + [key async for key in clerk.scan(start, shard.end, limit, keys_only=True)]
-    key = shortest_separator(*keys[-2:])[:MAX_SPLIT_KEY_BYTES] if len(keys) > 1 else b""
-    return key if key > shard.start else b"", total
+    keys = [key async for key in clerk.scan(start, shard.end, limit + SIBLING_KEYS, keys_only=True)]
+    by_distance = sorted(range(1, len(keys)), key=lambda at: abs(at - (limit - 1)))
+    boundaries = (boundary_between(keys[at - 1], keys[at])[:MAX_SPLIT_KEY_BYTES] for at in by_distance)
+    return next((key for key in boundaries if key > shard.start), b""), total
 
 
 def midpoint(start: bytes, end: bytes) -> bytes:

@@ -50,6 +50,14 @@ async def test_several_groups_join_an_empty_cluster(world: World) -> None:
     assert set((await world.config()).counts().values()) == {1}
 
 
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
+async def test_a_split_at_the_median_shows_no_whole_key(world: World) -> None:
+    async with world.clerk().batch() as batch:
+        for number in range(106):
+            batch.put(f"session/{number:03}", "v")
+    assert "is split at 'session/05'" in (await Console(world).type("admin", "rebalance")).stdout
+
+
 @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=1)
 async def test_rebalance_splits_once_and_a_rejected_join_changes_nothing(world: World) -> None:
     console, before = Console(world), await world.config()
@@ -57,7 +65,7 @@ async def test_rebalance_splits_once_and_a_rejected_join_changes_nothing(world: 
     assert_refused(await console.type("admin", "join", "3", "elsewhere:1"), 1, "group 3 has already joined")
     assert await world.config() == before
     first = await console.type("admin", "rebalance", "--wait")
-    assert "(keys from '\\xff') moves from group 1 to group 2" in first.stdout
+    assert "shard 1 is split at 'O'" in first.stdout
     after = await world.config()
     assert after.counts() == {1: 1, 2: 1, 3: 1}
     assert (await console.type("admin", "rebalance")).stdout == f"configuration {after.num}\n"

@@ -20,7 +20,7 @@ from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.protocol.space import Space
 from shardkv.server.reports import load_reports, sizes
 from shardkv.server.reports.load_reports import OPTIONS as REPORT_OPTIONS
-from shardkv.server.reports.load_reports import STEADY_SECONDS, LoadReporter
+from shardkv.server.reports.load_reports import STEADY_SECONDS, LoadReporter, short_median
 from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.shard_map import Group
@@ -303,6 +303,22 @@ def test_the_size_of_large_values_is_not_read_at_once(monkeypatch: pytest.Monkey
         monkeypatch.undo()
 
     scenario()
+
+
+@pytest.mark.parametrize(
+    ("keys", "median"),
+    [
+        ([b"dsession/%032x" % (n * (1 << 128) // 701) for n in range(700)], b"dsession/8"),
+        ([b"dorder/%06d" % n for n in range(1, 270)], b"dorder/00013"),
+        ([b"dk%d" % n for n in range(10)], b""),
+    ],
+)
+def test_a_reported_median_is_never_a_whole_key(keys: list[bytes], median: bytes) -> None:
+    engine = mock.Mock(
+        middle_key=lambda low, high: keys[len(keys) // 2 + 1],
+        estimate_bytes=lambda low, high: sum(low <= key < high for key in keys),
+    )
+    assert short_median(engine, b"d", b"e", len(keys)) == median
 
 
 def test_tables_that_span_the_whole_range_give_no_middle() -> None:

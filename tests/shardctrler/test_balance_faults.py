@@ -20,7 +20,7 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
 from shardkv.shardctrler.balance.state import DRY_RUN, OFF, ON, BalancerState, OperationRecord
 from shardkv.shardctrler.machine import plan_operation
-from shardkv.shardctrler.shard_map import Config, Group, Shard, successor_key
+from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.helpers.cases import cases
 from tests.shardctrler.load_reports import (
     MB,
@@ -238,7 +238,6 @@ def test_a_shard_of_sequential_keys_of_any_length_can_be_split() -> None:
     act = decide(statistics_of(windows, config)).operation
     assert act is not None and act.kind == "tail" and act.key > keys[-1]
     plan_operation(config, operation_to_pb(act, config.num), BalancerState(ON), 3, START_MS)
-    assert successor_key(b"\xff" * 9, 9) == b"" and successor_key(b"ab", 2) == b"ac"
 
 
 def test_moved_work_counts_twice_at_a_slow_group() -> None:

@@ -63,4 +63,4 @@ def test_groups_take_turns_with_keys_that_only_grow(shape: str) -> None:
     model.sweep(40, Random(1))
     assert model.fullest <= 1.4
     assert {act.kind for _, act in model.acts} == {"tail"} and len(model.acts) <= 12
-    assert "gets sequential keys" in model.verdict.notes[0]
+    assert any("gets sequential keys" in note for note in model.notes)

@@ -84,6 +84,12 @@ def test_the_bound_of_a_scan_is_not_split_from_its_keys(bound: bytes) -> None:
     assert set(split_keys(sample, Shard(1, b"k", b""))) == {None}
 
 
+def test_a_split_by_load_shows_no_whole_key() -> None:
+    names = [b"session/%02d" % number for number in range(3, 30)]
+    for key in split_keys(lambda rng, now: rng.choice(names)):
+        assert key in (b"session/1", b"session/2")
+
+
 def test_a_queue_is_split_from_a_counter() -> None:
     def sample(rng: Random, now: float) -> bytes:
         return b"count" if rng.random() < 0.35 else queue_key(b"q", POSITIONS["counter"], 0, rng, now)
@@ -96,7 +102,10 @@ def test_a_queue_is_split_from_a_counter() -> None:
 def test_spread_load_is_split_near_its_middle(keys: int, name: bytes) -> None:
     probes = [name % (keys * n // 1000) for n in range(1000)]
     for key in split_keys(lambda rng, now: name % rng.randrange(keys)):
-        assert 300 < sum(probe >= key for probe in probes) < 700
+        if len({probe[:-1] for probe in probes}) == 1:
+            assert key is None, "any boundary between these keys would show one of them"
+        else:
+            assert 300 < sum(probe >= key for probe in probes) < 700
 
 
 # ---- Splits of the tail

@@ -35,7 +35,7 @@ from shardkv.shardctrler.machine import (
     plan_operation,
 )
 from shardkv.shardctrler.rejections import AdminRejection
-from shardkv.shardctrler.shard_map import Shard, inside, shortest_separator
+from shardkv.shardctrler.shard_map import Shard, boundary_between, inside, shortest_separator
 from shardkv.state import shard_load as measured
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
@@ -64,7 +64,8 @@ def test_sequential_keys_are_split_above_the_largest_and_the_end_goes_to_the_gro
         windows[1] += windows_of(1, config, {1: ShardLoad(5000.0, 50 * MB, keys)}, 1)
     verdict = decide(statistics_of(windows, config))
     assert verdict.operation is not None
-    assert (verdict.operation.kind, verdict.operation.key, verdict.operation.to) == ("tail", b"t299\0", 2)
+    assert (verdict.operation.kind, verdict.operation.key, verdict.operation.to) == ("tail", b"t2:", 2)
+    assert "t299" not in verdict.operation.reason
     assert "begin the keys with a part that varies" in verdict.notes[0]
     # If the data is spread evenly, the upper shard stays.
     windows[2] = windows_of(2, config, {2: ShardLoad(0.0, 50 * MB)})
@@ -299,6 +300,20 @@ def test_the_shortest_separator_is_a_short_key_in_the_range(low: bytes, high: by
     if low < high:
         found = shortest_separator(low, high)
         assert low < found <= high and len(found) <= len(high)
+
+
+@given(st.binary(max_size=6), st.binary(max_size=6))
+def test_a_boundary_between_two_keys_contains_neither(low: bytes, high: bytes) -> None:
+    if found := boundary_between(low, high):
+        assert low < found < high and not found.startswith((low, high))
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "boundary"),
+    [(b"k/4fe", b"k/5a1", b"k/5"), (b"k109", b"k11", b"k10~"), (b"k1", b"k2", b""), (b"k", b"k/data", b"")],
+)
+def test_only_siblings_and_prefixes_have_no_boundary(low: bytes, high: bytes, boundary: bytes) -> None:
+    assert boundary_between(low, high) == boundary
 
 
 @given(

@@ -15,7 +15,7 @@ from functools import cache
 from shardkv.backup.restoring.cluster_writer import Pair, PairsIn, chunks_of, table_writer
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
-from shardkv.shardctrler.shard_map import Shard, shortest_separator
+from shardkv.shardctrler.shard_map import Shard, boundary_between
 
 # A slice has about this fraction of the data before it, so the number of slices grows only slowly.
 SLICE_FRACTION = 1 / 256
@@ -59,8 +59,7 @@ def _divide(shard: Shard, pairs: Iterable[Pair], total_bytes: int) -> Iterator[t
     start, previous, size = shard.start, b"", 0
     limit = _slice_bytes(total_bytes)
     for item, stored in pairs:  # Hot path: runs per pair.
-        if size >= limit and _can_separate(previous, item):
-            end = shortest_separator(previous[1:], item[1:])
+        if size >= limit and (end := _boundary_between_items(previous, item)):
             yield start, end, size
             total_bytes += size
             start, size, limit = end, 0, _slice_bytes(total_bytes)
@@ -70,10 +69,10 @@ def _divide(shard: Shard, pairs: Iterable[Pair], total_bytes: int) -> Iterator[t
         yield start, shard.end, size
 
 
-def _can_separate(low: bytes, high: bytes) -> bool:
-    """Whether a boundary between these engine keys is short enough for the map."""
-    length = 1 + MAX_SPLIT_KEY_BYTES  # An engine key has a prefix of one byte.
-    return low[:length] != high[:length]
+def _boundary_between_items(low: bytes, high: bytes) -> bytes:
+    """A boundary for the map between these engine keys, which have a prefix of one byte, or b"" for none."""
+    boundary = boundary_between(low[1:], high[1:])
+    return boundary if len(boundary) <= MAX_SPLIT_KEY_BYTES else b""
 
 
 def _slice_bytes(total_bytes: int) -> float:

@@ -12,8 +12,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol.space import Space
@@ -33,7 +35,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.shard_load import MAX_KEY_BYTES, ShardWork
 from shardkv.state.values import value_in
-from shardkv.storage.engine import is_known_empty
+from shardkv.storage.engine import Engine, is_known_empty
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -70,6 +72,8 @@ class ReportOptions:
     tiny_items: int = 256
     # From this size on, a report includes the shard's median key.
     min_bytes_for_median: int = 32 << 20
+    # That key is shortened for as long as it moves by at most this fraction of the shard's bytes.
+    median_tolerance: float = 1 / 32
     # Only the busiest shards report sampled keys. A shard with less load is not worth a split.
     max_sampled_shards: int = 8
     # The interval of the probe timer while there are writes or lag.
@@ -359,9 +363,8 @@ class LoadReporter(Service):
             stats.scanned_bytes = self._scan_if_tiny(low, high)
         self._discount_deleted(descriptor.shard, stats)
         if stats.sst_bytes >= OPTIONS.min_bytes_for_median:
-            middle = self._machine.engine.middle_key(low, high)
             # The client's key follows the engine's one-byte prefix.
-            stats.median_key = middle[1:][:MAX_KEY_BYTES] if middle else b""
+            stats.median_key = short_median(self._machine.engine, low, high, stats.sst_bytes)[1:]
 
     def _discount_deleted(self, shard: int, stats: _ShardStats) -> None:
         """Lower the estimates that deletions do not change, if the shard is empty or was scanned recently."""
@@ -385,6 +388,24 @@ class LoadReporter(Service):
         except TooManyTombstones:
             return OPTIONS.tiny_bytes  # It has many tombstones, so it had many keys a moment ago.
         return size
+
+
+def short_median(engine: Engine, low: bytes, high: bytes, size: int) -> bytes:
+    """The shortest beginning of a range's median key that still divides its `size` about in half, or b"".
+
+    It may become a boundary in the map, which every user can read. So it is never the whole key.
+    """
+    median = engine.middle_key(low, high)
+    if median is None:
+        return b""
+
+    def is_within(fraction: float, length: int) -> bool:
+        return median[:length] > low and engine.estimate_bytes(median[:length], median) <= fraction * size
+
+    max_length = min(len(median) - 1, MAX_KEY_BYTES)
+    length = bisect_left(range(max_length), True, key=partial(is_within, OPTIONS.median_tolerance))
+    # Even the longest beginning may miss that tolerance. It will do if it leaves about a quarter below it.
+    return median[:length] if is_within(1 / 4, length) else b""
 
 
 def _rotated(shards: list[int], offset: int) -> list[int]:

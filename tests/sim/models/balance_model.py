@@ -73,6 +73,7 @@ class BalanceModel:
     rng: Random = field(init=False)
     acts: list[tuple[int, BalanceOperation]] = field(default_factory=list)
     verdict: Decision = field(default_factory=Decision)
+    notes: set[str] = field(default_factory=set)  # It has the notes of all verdicts so far.
 
     def __post_init__(self) -> None:
         self.rng = Random(self.seed)
@@ -139,6 +140,7 @@ class BalanceModel:
             window = Window(num, self.seconds, total, size, shards, settled, False, self.now_ms, took)
             self.loads.add_report(gid, window, self.now_ms)
         self.verdict = rules.decide(self.statistics())
+        self.notes.update(self.verdict.notes)
         busy = self.stuck | {gid for gid, until_ms in self.busy_until_ms.items() if until_ms > began_ms}
         for act in self.verdict.operations:
             assert busy.isdisjoint(self.groups_of(act)), f"while another act is under way there: {act}"
