@@ -149,5 +149,5 @@ web_host_option = click.option(
 )
 web_open_option = click.option(
     "--web-open/--no-web-open",
-    help="Show the web page to other machines even while access control is off. Needs TLS.",
+    help="Show the web page to other machines even while access control is off.",
 )

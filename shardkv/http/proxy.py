@@ -31,7 +31,7 @@ from shardkv.http.keys import KEYS_PATH, serve_key
 from shardkv.http.metrics import ProxyMetrics
 from shardkv.http.ranges import serve_ls, serve_scan, serve_watch
 from shardkv.http.targets import Query
-from shardkv.proxy.logins import NotVerified
+from shardkv.proxy.logins import OPTIONS, NotVerified
 from shardkv.proxy.monitoring import STOPPING
 from shardkv.proxy.server import Proxy
 from shardkv.wire.calls import WRONG_LOGIN, Dialer
@@ -50,6 +50,7 @@ NO_LOGIN = (
     "the request has no valid login: "
     "send the header `Authorization: Bearer NAME:TOKEN`, once and in exactly this form"
 )
+UNCONFIRMED = "no server has confirmed the caller's access: try again, or use the address of --metrics"
 NO_SUCH_ROUTE = f"there is no such route: use {KEYS_PATH}KEY or {SERVICE_PATH}METHOD, or see /v1/openapi.json"
 
 
@@ -60,7 +61,6 @@ class Route(NamedTuple):
     serve: Callable[[Exchange], Awaitable[web.StreamResponse]]
     methods: tuple[str, ...] = ("GET",)
     needs_login: bool = True
-    calls_groups: bool = True  # The groups notice a removed user. For other routes, the proxy has to.
     is_stream: bool = False  # Whether it counts as a watch, which may last indefinitely.
     fail: Callable[[Exchange, CallFailed], Awaitable[web.StreamResponse]] = Exchange.fail
 
@@ -98,7 +98,7 @@ class HttpProxy(Proxy[HttpClerk]):
             "/v1/openapi.json": Route("openapi", self._serve_openapi, needs_login=False),
             "/health": Route("health", self._serve_health, ("GET", "HEAD"), needs_login=False),
             "/ready": Route("ready", self._serve_ready, ("GET", "HEAD"), needs_login=False),
-            "/metrics": Route("metrics", self._serve_metrics, calls_groups=False),
+            "/metrics": Route("metrics", self._serve_metrics),
         }
         for descriptor in SERVICE.methods:
             method = ConnectMethod(descriptor)
@@ -239,14 +239,21 @@ class HttpProxy(Proxy[HttpClerk]):
         authorization = exchange.headers.getall("Authorization", [])
         session = connection.session
         if session is not None and session.authorization == authorization:
-            if route.calls_groups and not session.clerk.is_rejected:
+            if not session.clerk.is_rejected and not self.rejects_machine(connection.inbound):
                 return session.principal
+        with exchange.waiting():
+            denial = await self.machine_denial(connection.inbound)
+        if denial:
+            self._audit_denial(exchange, route, "", denial)
+            raise CallFailed(ErrorCode.DENIED, denial)
         try:
             login = _login_of(authorization)
         except CallFailed:
             self.audit.on_wrong_login(connection.inbound, "")
             raise
-        clerk = self._logins.acquire_verified(login) if route.calls_groups else None
+        if login is None and self.needs_login(connection.inbound):
+            raise self._reject_login(exchange, route, login)
+        clerk = self._logins.acquire_verified(login)
         if clerk is None:
             clerk = await self._log_in(exchange, route, login)
         user = clerk.verified_user
@@ -265,11 +272,6 @@ class HttpProxy(Proxy[HttpClerk]):
             raise CallFailed(ErrorCode.NOT_REACHABLE, str(error)) from None
         if clerk is None:
             raise self._reject_login(exchange, route, login)
-        if clerk.needs_check and not route.calls_groups:
-            self.release_clerk(clerk)
-            raise CallFailed(
-                ErrorCode.NOT_REACHABLE, "no server has confirmed that the login is still valid: try again"
-            )
         return clerk
 
     async def _on_denied(self, exchange: Exchange, route: Route, reason: str) -> None:
@@ -277,7 +279,7 @@ class HttpProxy(Proxy[HttpClerk]):
         clerk = exchange.clerk
         clerk.on_denied(reason)
         if clerk.needs_check:
-            await self._logins.recheck(clerk.acts_for, exchange.timeout)
+            await self._logins.confirm(clerk.acts_for, min(exchange.timeout, OPTIONS.recheck_seconds))
         if clerk.is_rejected:
             raise self._reject_login(exchange, route, clerk.acts_for)
         self._audit_denial(exchange, route, clerk.verified_user, reason)
@@ -309,7 +311,13 @@ class HttpProxy(Proxy[HttpClerk]):
         return response(200, json_line({"ok": True}))
 
     async def _serve_metrics(self, exchange: Exchange) -> web.StreamResponse:
+        """No group sees this request, so the proxy must notice a removed user by itself."""
         Query(exchange.query)
+        clerk = exchange.clerk
+        if not await self._logins.confirm(clerk.acts_for, exchange.timeout):
+            if clerk.is_rejected:
+                raise CallFailed(ErrorCode.DENIED, WRONG_LOGIN)
+            raise CallFailed(ErrorCode.NOT_REACHABLE, UNCONFIRMED)
         return response(200, *await self.monitoring.render(exchange.headers.get("Accept", "")))
 
     async def _serve_openapi(self, exchange: Exchange) -> web.StreamResponse:

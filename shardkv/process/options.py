@@ -42,9 +42,10 @@ class ProcessOptions:
     metrics: str = ""  # The host:port for Prometheus.
     web: str = ""  # The host:port of the web page. Only controllers serve it.
     web_names: tuple[str, ...] = ()  # Further host names that browsers may use for the page.
-    web_open: bool = False  # With TLS, serve browsers on other machines even while access control is off.
+    web_open: bool = False  # Serve browsers on other machines even while access control is off.
     tls: Tls | None = None
     secret_file: Path | None = None  # The file with the secrets that the cluster's processes share.
+    no_access_control: bool = False  # Listen beyond loopback even without TLS or a secret.
     audit: str = "file"  # Either "file", for a file in the data directory, or STDERR.
     descriptors: DescriptorBudget = field(default_factory=lambda: DescriptorBudget.divide(4096))
     log_format: str = "text"

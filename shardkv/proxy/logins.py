@@ -7,8 +7,9 @@
     rejected            It is closed, even if connections hold it, so that it stops retrying the token.
 
 None is the login of clients that have none, and is valid while access control is off. A verified login grants
-no access to keys, because the groups check every operation. All clerks share the shard map and the size limits,
-so a new one needs no controller, and connects only to the replicas that it uses.
+no access to keys, because the groups check every operation. What the proxy answers by itself needs a check that
+began after the request (`confirm`), so that no login outlives its removal. All clerks share the shard map and
+the size limits, so a new one needs no controller, and connects only to the replicas that it uses.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class LoginOptions:
     max_idle: int = 2048
     # Besides one connection to each group, a clerk has about this many to nodes and controllers.
     further_connections: int = 3
-    # An acceptance is reused for this long, and so is the finding that access control is on.
+    # The finding that access control is on or off is reused for this long.
     cache_seconds: float = 1.0
     # A wrong token is rejected for this long without a check, which costs the cluster two handshakes.
     rejection_seconds: float = 5.0
@@ -99,6 +100,7 @@ class Logins(Generic[C]):
         self._grace_timers: dict[C, asyncio.TimerHandle] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._locks = WeakValueDictionary[Login | None, asyncio.Lock]()  # A login has one check at a time.
+        self._checks_begun = 0  # Checks are numbered from 1, in the order in which they begin.
         self._check_slots = asyncio.Semaphore(OPTIONS.max_checks)
         self._limits = Limits()
         self._limits_learned_at = -inf
@@ -177,39 +179,54 @@ class Logins(Generic[C]):
     def _has_verdict(self, login: Login | None) -> bool:
         return self._is_verified(login) or login in self._rejected_at
 
-    def _has_fresh_verdict(self, login: Login | None) -> bool:
+    @property
+    def is_cluster_open(self) -> bool:
+        """Whether access control was off at the last check."""
+        return self._is_verified(None)
+
+    def _is_accepted_since(self, login: Login | None, checks_before: int) -> bool:
+        return login in self._clerks and self._clerks[login].accepted_in > checks_before
+
+    def _has_cached_verdict(self, login: Login | None) -> bool:
+        """A user's acceptance is never reused, because the user may have been removed since."""
         now = self._loop.time()
         if (clerk := self._clerks.get(login)) is not None:
-            return not clerk.needs_check and now - clerk.verified_at <= OPTIONS.cache_seconds
+            return login is None and not clerk.needs_check and now - clerk.verified_at <= OPTIONS.cache_seconds
         max_age = OPTIONS.cache_seconds if login is None else OPTIONS.rejection_seconds
         return now - self._rejected_at.get(login, -inf) <= max_age
 
     async def _verify(self, login: Login | None) -> None:
         """Return once the login has a verdict."""
-        if self._has_verdict(login):
-            await self.recheck(login)
+        if self._has_verdict(login) and not self._has_cached_verdict(login):
+            await self.confirm(login)
         while not self._has_verdict(login):
             await self._check(login)
             if not self._has_verdict(login):
                 await asyncio.sleep(OPTIONS.retry_seconds)
 
-    async def recheck(self, login: Login | None, timeout: float = inf) -> None:
-        """Try briefly to get a fresh verdict."""
+    async def confirm(self, login: Login | None, timeout: float = OPTIONS.recheck_seconds) -> bool:
+        """Whether a server accepts the login now. It is False too if none replies in time."""
+        checks_before = self._checks_begun
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(timeout, OPTIONS.recheck_seconds)):
+            async with asyncio.timeout(timeout):
                 await self._check(login)
+        return self._is_accepted_since(login, checks_before)
 
     async def _check(self, login: Login | None) -> None:
+        """All callers that wait for a running check share the next one."""
+        checks_before = self._checks_begun
         async with self._locks.setdefault(login, asyncio.Lock()):
-            if self._has_fresh_verdict(login):
+            if self._is_accepted_since(login, checks_before):
                 return
+            self._checks_begun += 1
+            number = self._checks_begun
             if login in self._clerks:
-                self._record(login, await self._probe.ask(self._dialers[self._clerks[login]]))
-            else:
+                self._record(login, await self._probe.ask(self._dialers[self._clerks[login]]), number)
+            elif not self._has_cached_verdict(login):
                 async with self._check_slots:
-                    await self._check_unknown(login)
+                    await self._check_unknown(login, number)
 
-    async def _check_unknown(self, login: Login | None) -> None:
+    async def _check_unknown(self, login: Login | None, number: int) -> None:
         """If the login is valid, its clerk takes over the dialer of the check."""
         dialer = self._create_dialer(login)
         clerk = None
@@ -219,7 +236,7 @@ class Logins(Generic[C]):
                 self.check_anonymous_soon()  # A new user suggests that access control is on by now.
                 clerk = self._add(login, dialer)
                 self._idle_since[clerk] = self._loop.time()
-            self._record(login, verdict)
+            self._record(login, verdict, number)
         finally:
             if clerk is None:
                 self._close_in_background(dialer)
@@ -228,7 +245,7 @@ class Logins(Generic[C]):
         if None in self._clerks:
             self._clerks[None].needs_check = True
 
-    def _record(self, login: Login | None, verdict: Verdict) -> None:
+    def _record(self, login: Login | None, verdict: Verdict, number: int) -> None:
         if verdict is Verdict.UNKNOWN:
             return
         self._rejected_at.pop(login, None)
@@ -236,6 +253,7 @@ class Logins(Generic[C]):
             self._reject(login)
         elif (clerk := self._clerks.get(login)) is not None:
             clerk.verified_at = self._loop.time()
+            clerk.accepted_in = number
             clerk.needs_check = False
 
     def _reject(self, login: Login | None) -> None:

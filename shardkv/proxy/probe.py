@@ -83,8 +83,10 @@ class ClusterProbe:
         groups = () if self._map.config is None else self._map.config.groups.values()
         replicas = [address for group in groups for address in group.addresses]
         self._rng.shuffle(replicas)
+        # While no controller replies, each login would otherwise wait for two waves.
+        stand_in = [self._last_replier] if self._last_replier in replicas else []
         waves = (
-            controllers[:1],
+            controllers[:1] + stand_in,
             controllers[1:],
             replicas[:FIRST_REPLICAS],
             replicas[FIRST_REPLICAS:MAX_REPLICAS],

@@ -34,6 +34,7 @@ def run_proxy(
     on_open: Callable[[int], object],
     *,
     is_plaintext: bool = False,
+    is_open: bool = False,
     metrics: str | None = None,
 ) -> None:
     """Serve until a signal arrives. Raises CannotOpen, BadCertificate.
@@ -50,7 +51,7 @@ def run_proxy(
 
     async def listen(proxy: Proxy[Any]) -> None:
         with _opening(f"{host}:{port}"):
-            await proxy.open(host, port, is_plaintext)
+            await proxy.open(host, port, is_plaintext, is_open)
         if metrics:
             with _opening(metrics):
                 await proxy.monitoring.open(*split_address(metrics))

@@ -12,17 +12,19 @@ from typing import Generic, TypeVar
 
 from shardkv.proxy.audit import CallerAudit
 from shardkv.proxy.clerk import LoginClerk
-from shardkv.proxy.logins import Logins
+from shardkv.proxy.logins import OPTIONS, Logins
 from shardkv.proxy.monitoring import Monitoring
 from shardkv.proxy.probe import ClusterProbe, Readiness
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
-from shardkv.wire.rpc.acceptor import Acceptor
+from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import FoundingId
+from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import Audit, Login, NoAudit
+from shardkv.wire.security.other_machines import HOW_TO_OPEN, other_machine_denial
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -40,6 +42,7 @@ class Proxy(ABC, Generic[C]):
         self._timeout = timeout
         self._certificates = certificates
         self._serves_tls = False
+        self._is_guarded = False  # Whether other machines can connect, and need access control to be on.
         self._founding = FoundingId()  # A later login must not get a clerk of another cluster.
         self._loop = asyncio.get_running_loop()
         self._tasks: list[asyncio.Task[None]] = []
@@ -71,13 +74,40 @@ class Proxy(ABC, Generic[C]):
     def _create_dialer(self, login: Login | None) -> Dialer:
         return TcpDialer(tls=self._certificates, login=login, founding=self._founding)
 
-    async def open(self, host: str, port: int, is_plaintext: bool = False) -> None:
-        """With `is_plaintext`, TLS is used only to the cluster. Raises OSError for an unusable address."""
+    async def open(self, host: str, port: int, is_plaintext: bool = False, is_open: bool = False) -> None:
+        """Listen, or raise OSError for an unusable address.
+
+        With `is_plaintext`, TLS is used only to the cluster. With `is_open`, other machines are served even
+        while access control is off.
+        """
+        self._is_guarded = not is_open and not is_loopback(host)
         context = None if self._certificates is None or is_plaintext else self._certificates.browser_contexts()
         self._serves_tls = context is not None
         await self._acceptor.open(host, port, context)
         self._tasks.append(self._loop.create_task(self._follow_controllers()))
         self._tasks.append(self._loop.create_task(self._logins.sweep_forever()))
+        if self._is_guarded:
+            self._tasks.append(self._loop.create_task(self._follow_access_control()))
+
+    async def _follow_access_control(self) -> None:
+        """Notice when access control is turned off, which lifts the limits of the users who are connected."""
+        while True:
+            await asyncio.sleep(OPTIONS.sweep_seconds)
+            await self._logins.confirm(None, self._timeout)
+
+    def rejects_machine(self, inbound: Inbound) -> bool:  # Hot path: runs per command.
+        """Whether the client is on another machine, and access control was off at the last check."""
+        return self._is_guarded and self._logins.is_cluster_open and self.needs_login(inbound)
+
+    def needs_login(self, inbound: Inbound) -> bool:
+        """Whether the client must never get the anonymous clerk, whatever the proxy knows of the cluster."""
+        return self._is_guarded and bool(other_machine_denial(inbound.address, HOW_TO_OPEN))
+
+    async def machine_denial(self, inbound: Inbound) -> str:
+        """Why a client that is about to be admitted is rejected for its address, or "" if it is not."""
+        if self.needs_login(inbound):
+            await self._logins.confirm(None)
+        return other_machine_denial(inbound.address, HOW_TO_OPEN) if self.rejects_machine(inbound) else ""
 
     async def _follow_controllers(self) -> None:
         """Keep the controllers' addresses up to date, also while no client is connected.

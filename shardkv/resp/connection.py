@@ -394,8 +394,7 @@ class Connection(asyncio.Protocol):
                 self._spawn(self._continue(self._run))
             return
         session = self._session
-        if session.clerk is not None and session.clerk.is_rejected:
-            session.log_out()
+        session.log_out_if_rejected()
         name = self._commands[0][0].upper()
         if name in HTTP_WORDS:
             self._commands.clear()

@@ -11,6 +11,12 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 REDIS_VERSION = "7.2.0"  # Some clients choose their commands by this version.
+# Clients need these fields to connect, and they reveal nothing.
+CONSTANT_SECTIONS: dict[str, dict[str, object]] = {
+    "Server": {"redis_version": REDIS_VERSION, "redis_mode": "standalone"},
+    "Persistence": {"loading": 0},
+    "Replication": {"role": "master"},
+}
 
 
 @dataclass(slots=True)
@@ -26,12 +32,16 @@ class Statistics:
     run_id: str = field(default_factory=lambda: secrets.token_hex(20))
 
 
-def format_info(statistics: Statistics, wanted: Collection[bytes], keyspace: dict[str, object]) -> bytes:
-    """Format the `wanted` sections, whose names are in lower case. If there are none, format all."""
+def format_info(statistics: Statistics | None, wanted: Collection[bytes], keyspace: dict[str, object]) -> bytes:
+    """Format the `wanted` sections, whose names are in lower case. If there are none, format all.
+
+    `statistics` is None for a client whose login no server has confirmed.
+    """
+    sections = CONSTANT_SECTIONS if statistics is None else _sections(statistics)
     is_all = not wanted or any(name in wanted for name in (b"default", b"all", b"everything"))
     return "\r\n".join(
         f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
-        for title, fields in (_sections(statistics) | {"Keyspace": keyspace}).items()
+        for title, fields in (sections | {"Keyspace": keyspace}).items()
         if is_all or title.lower().encode() in wanted
     ).encode()
 

@@ -67,8 +67,8 @@ class RedisProxy(Proxy[ProxyClerk]):
     def _create_clerk(self, dialer: Dialer) -> ProxyClerk:
         return ProxyClerk(self._controllers, self._timeout, dialer=dialer)
 
-    async def open(self, host: str, port: int, is_plaintext: bool = False) -> None:
-        await super().open(host, port, is_plaintext)
+    async def open(self, host: str, port: int, is_plaintext: bool = False, is_open: bool = False) -> None:
+        await super().open(host, port, is_plaintext, is_open)
         self.statistics.port = self.port
 
     async def close(self) -> None:
@@ -89,6 +89,10 @@ class RedisProxy(Proxy[ProxyClerk]):
         if clerk is not None:
             self.release_clerk(clerk)
         return clerk is not None
+
+    async def confirm(self, clerk: ProxyClerk) -> bool:
+        """Whether a server accepts the clerk's login now."""
+        return await self._logins.confirm(clerk.acts_for)
 
     async def log_in(self, name: bytes, token: bytes) -> ProxyClerk | None:
         """The clerk of this user, which the caller must release, or None if the name or token is wrong."""

@@ -50,6 +50,14 @@ class SessionHost(Protocol):
 
     async def allows_anonymous(self) -> bool: ...
 
+    def needs_login(self, inbound: Inbound) -> bool: ...
+
+    def rejects_machine(self, inbound: Inbound) -> bool: ...
+
+    async def machine_denial(self, inbound: Inbound) -> str: ...
+
+    async def confirm(self, clerk: ProxyClerk) -> bool: ...
+
     async def log_in(self, name: bytes, token: bytes) -> ProxyClerk | None: ...
 
     def acquire_clerk(self, login: Login | None) -> ProxyClerk: ...
@@ -88,8 +96,27 @@ class Session:
 
     async def try_anonymous(self) -> None:
         """Continue anonymously, if the cluster needs no login."""
-        if self.clerk is None and await self._proxy.allows_anonymous():
+        if self.clerk is not None or self._proxy.needs_login(self._inbound):
+            return
+        if await self._proxy.allows_anonymous():
             self._use(self._proxy.acquire_clerk(None), "")
+
+    async def _check_machine(self) -> None:
+        """Raise CommandError and end the connection if its address is rejected, like Redis's protected mode."""
+        if denial := await self._proxy.machine_denial(self._inbound):
+            self.on_denied(denial)
+            self.is_over = True
+            raise CommandError(f"DENIED {denial}")
+
+    def log_out_if_rejected(self) -> None:  # Hot path: runs per command.
+        if self.clerk is not None and (self.clerk.is_rejected or self._proxy.rejects_machine(self._inbound)):
+            self.log_out()
+
+    async def _confirm_login(self) -> bool:
+        """Check the login for a command that no group sees. Returns False unless a server has accepted it."""
+        is_confirmed = self.clerk is not None and await self._proxy.confirm(self.clerk)
+        self.log_out_if_rejected()
+        return is_confirmed
 
     def _use(self, clerk: ProxyClerk, user: str) -> None:
         self.log_out()
@@ -120,6 +147,8 @@ class Session:
         `work` is that of the command, if the caller has just built it.
         """
         name, arguments = command[0].upper(), command[1:]
+        if self.clerk is None:
+            await self._check_machine()
         if self.clerk is None and name not in BEFORE_LOGIN:
             await self.try_anonymous()
             if self.clerk is not None:  # The admission has had a timeout of its own.
@@ -180,7 +209,9 @@ class Session:
                     )
         if login:
             await self._auth(login)
-        await self.try_anonymous()
+        else:
+            await self.try_anonymous()
+            await self._confirm_login()
         if self.clerk is None:
             raise CommandError(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO "
@@ -266,8 +297,10 @@ class Session:
             total, expiring = await count_keys(self._require_clerk(), self.prefix)
             if total:
                 keyspace[f"db{self.prefix.number}"] = f"keys={total},expires={expiring},avg_ttl=0"
+        is_confirmed = await self._confirm_login()
         self._require_clerk()
-        return verbatim(format_info(self._proxy.statistics, wanted, keyspace), self.version)
+        statistics = self._proxy.statistics if is_confirmed else None
+        return verbatim(format_info(statistics, wanted, keyspace), self.version)
 
     async def _command(self, arguments: list[bytes]) -> Reply:
         """Interactive clients request help texts with COMMAND, and work without them."""

@@ -2,8 +2,8 @@
 
 The data is cached, so the cluster gets at most two rounds of status requests per second, however many browsers
 show the page. With access control, the browser must send a user name and a token (HTTP Basic authentication,
-any role). With TLS, the page uses HTTPS, but browsers need no certificate. So in a cluster with TLS but without
-access control, browsers on other machines are rejected, unless an operator allows them (`--web-open`).
+any role). With TLS, the page uses HTTPS, but browsers need no certificate. Without access control, browsers on
+other machines are rejected (`other_machines.py`), unless an operator allows them (`--web-open`).
 
 Cross-site requests and DNS rebinding are rejected.
 """

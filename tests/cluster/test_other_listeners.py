@@ -23,7 +23,7 @@ from shardkv.access.authorizer import AccessControl
 from shardkv.client import Login, ShardClerk, Tls
 from shardkv.client.core import ClerkCore
 from shardkv.process.options import ProcessOptions
-from shardkv.process.serving.listeners import Listeners, remote_browser_denial
+from shardkv.process.serving.listeners import Listeners
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.web.server import check_origin
 from shardkv.wire.calls import Code, parse_reply
@@ -32,6 +32,7 @@ from shardkv.wire.kv.frames import NO_SESSION, PUT, READ, WRITE, Limits
 from shardkv.wire.kv.user_sessions import user_session, with_user_sessions
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Member, NoAudit
+from shardkv.wire.security.other_machines import other_machine_denial
 from shardkv.wire.security.secrets import Secrets
 from tests.helpers.waiting import until
 
@@ -113,16 +114,17 @@ def test_cross_site_requests_are_rejected() -> None:
 
 def test_other_machines_see_nothing_at_a_listener_without_access_control() -> None:
     for address in ("127.0.0.1:5", "::1:5", "::ffff:127.0.0.1:5", "127.9.9.9:5"):
-        assert remote_browser_denial(address) == "", address
+        assert other_machine_denial(address, "--web-open") == "", address
     for address in ("10.0.0.7:5", "::ffff:10.0.0.7:5", "fe80::1:5", "?"):
-        assert "access control is off" in remote_browser_denial(address), address
+        assert "access control is off" in other_machine_denial(address, "--web-open"), address
 
 
 @pytest.mark.parametrize(
     ("options", "lacks"),
     [
         ({"peers": ("127.0.0.1:1",), "web": "localhost:2"}, []),
-        ({"peers": ("127.0.0.1:1",), "web": "0.0.0.0:2"}, ["TLS", "access control"]),
+        ({"peers": ("127.0.0.1:1",), "web": "0.0.0.0:2"}, ["TLS"]),
+        ({"peers": ("127.0.0.1:1",), "web": "0.0.0.0:2", "web_open": True}, ["TLS", "access control"]),
         ({"peers": ("127.0.0.1:1",), "web": "0.0.0.0:2", "tls": Tls("a", "b", "c")}, []),
         ({"peers": ("10.0.0.7:1",), "tls": Tls("a", "b", "c")}, ["access control"]),
         ({"peers": ("10.0.0.7:1",), "listen": "127.0.0.1:1"}, []),

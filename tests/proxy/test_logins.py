@@ -157,6 +157,32 @@ async def test_a_replaced_token_is_not_retried_although_a_connection_holds_it(sc
 
 
 @in_scene()
+async def test_a_login_fails_from_the_moment_of_its_removal(scene):
+    await scene.visit("ada")
+    scene.invalid.add("ada")
+    assert await scene.log_in("ada") is None
+
+
+@in_scene()
+async def test_a_confirmation_needs_a_check_that_began_later_and_shares_it(scene):
+    login = (await scene.log_in("ada")).acts_for
+    with mock.patch.object(ClusterProbe, "ask", autospec=True, side_effect=ClusterProbe.ask) as ask:
+        assert all(await asyncio.gather(*(scene.logins.confirm(login) for _ in range(50))))
+    assert ask.call_count == 2
+    scene.silent = {CONTROLLER, REPLICA}
+    assert not await scene.logins.confirm(login)
+
+
+@in_scene()
+async def test_logins_stay_fast_without_the_controllers(scene):
+    await scene.visit("ada")
+    scene.silent = {CONTROLLER}
+    await scene.visit("ada")
+    async with asyncio.timeout(0.1):
+        await scene.visit(*["ada"] * 10)
+
+
+@in_scene()
 async def test_concurrent_and_recent_callers_share_a_rejection(scene):
     for name, seconds in (("wrong", 5), ("", 1)):
         scene.invalid = {name}

@@ -211,7 +211,8 @@ def test_an_outage_opens_the_metrics_to_nobody(site):
         site.admin("revoke", str(site.pki / "http.pem"))
         until(lambda: root("GET", "/ready").status == 503)
         statuses = [Client(proxy.port, login)("GET", "/metrics").status for login in ("", "root:x", site.root)]
-        assert statuses == [503, 503, 200]
+        assert statuses == [503, 503, 503]
+        assert proxy.monitor("GET", "/metrics").status == 200
 
 
 @pytest.mark.skipif(not shutil.which("nginx"), reason="it needs `nginx`")

@@ -120,6 +120,17 @@ class SimulatedProxy:
     async def allows_anonymous(self):
         return True
 
+    def needs_login(self, inbound):
+        return False
+
+    rejects_machine = needs_login
+
+    async def machine_denial(self, inbound):
+        return ""
+
+    async def confirm(self, clerk):
+        return True
+
     def acquire_clerk(self, login):
         return self.clerk
 

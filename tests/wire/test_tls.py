@@ -185,7 +185,9 @@ def test_a_server_open_to_the_network_without_tls_logs_a_warning(tmp_path: Path)
     port = free_port_base(1)
     serve = ["serve", "controller", "--id", "1", "--peers", f"127.0.0.1:{port}", "--data", str(tmp_path)]
     server = subprocess.Popen(
-        [*SHARDKV, *serve, "--listen", f"0.0.0.0:{port}"], stderr=subprocess.PIPE, text=True
+        [*SHARDKV, *serve, "--listen", f"0.0.0.0:{port}", "--no-access-control"],
+        stderr=subprocess.PIPE,
+        text=True,
     )
     try:
         assert server.stderr is not None

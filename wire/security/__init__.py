@@ -11,6 +11,10 @@ Secrets:
     secret_strength.py          recognizes a secret that is easy to guess
     sealing.py                  encrypts sensitive data with the secret, for streams without TLS
 
+Listeners without a login:
+
+    other_machines.py           keeps the web page and the proxies local while access control is off
+
 TLS, from the files to a connection:
 
     tls_contexts.py             builds SSL contexts from the files

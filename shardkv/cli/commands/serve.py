@@ -46,9 +46,12 @@ from shardkv.raft.replica import ReplicaOptions, keeping_slow_leaders, with_leas
 from shardkv.resp import PREFIX
 from shardkv.shardctrler.balance.state import DRY_RUN, MODES
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.rpc.resolver import is_loopback
-from shardkv.wire.util.address import HTTP_PORT, bare_host, single_address, split_addresses
+from shardkv.wire.rpc.resolver import is_ip_address, is_loopback, resolve_blocking
+from shardkv.wire.security.other_machines import HOW_TO_OPEN, OPEN_VARIABLE
+from shardkv.wire.util.address import HTTP_PORT, bare_host, single_address, split_address, split_addresses
 from shardkv.wire.util.extras import install_advice
+
+LOOKUP_SECONDS = 30.0  # A host that does not resolve in this time does not count as loopback.
 
 
 @click.group(context_settings={"auto_envvar_prefix": "SHARDKV"})
@@ -166,6 +169,14 @@ def _replica_options(command: Callable[..., Any]) -> Callable[..., Any]:
                 "cluster's secret. Otherwise a group uses SHARDKV_SECRET_FILE."
             ),
         ),
+        click.option(
+            "--no-access-control/--require-protection",
+            envvar=OPEN_VARIABLE,
+            help=(
+                "Listen beyond loopback even without TLS or a secret, so that anyone who reaches this process "
+                f"can do everything. {OPEN_VARIABLE}=1 does the same."
+            ),
+        ),
         tls_options,
     ):
         command = option(command)
@@ -197,10 +208,24 @@ def _run(options: ProcessOptions) -> None:
     tls = find_tls()
     if tls is None and options.secret_file is None:
         _warn_of_unused_secret(options.data)
+        if not options.no_access_control:
+            _require_loopback(options.listen or options.address)
     try:
         run(replace(options, tls=tls))
     except CannotServe as error:
         raise Failed(str(error), kind=error.kind) from None
+
+
+def _require_loopback(address: str) -> None:
+    """Refuse an address that other machines may reach. A machine's own name may resolve to loopback."""
+    host, _ = split_address(address)
+    ips = [host] if is_ip_address(host) or is_loopback(host) else resolve_blocking(host, LOOKUP_SECONDS)
+    if not ips or not all(map(is_loopback, ips)):
+        raise Failed(
+            f"{address} is not a loopback address, so this process needs TLS (`shardkv certs`) or a "
+            f"--secret-file. To let other machines do everything without them, use {HOW_TO_OPEN}",
+            kind="CannotStart",
+        )
 
 
 def _warn_of_unused_secret(data: Path) -> None:
@@ -325,8 +350,14 @@ def _proxy_address_options(default_port: int) -> Callable[[Callable[..., Any]], 
         metavar="HOST:PORT",
         help="Serve /metrics, /ready and /health at this address, without TLS or a login.",
     )
+    open_option = click.option(
+        "--no-access-control",
+        is_flag=True,
+        envvar=OPEN_VARIABLE,
+        help=f"Serve other machines even while access control is off. {OPEN_VARIABLE}=1 does the same.",
+    )
     return lambda command: port_option(
-        host_option(controllers_option(plaintext_option(metrics_option(command))))
+        host_option(controllers_option(plaintext_option(open_option(metrics_option(command)))))
     )
 
 
@@ -356,6 +387,7 @@ def redis(
     host: str,
     controllers: str | None,
     plaintext: bool,
+    no_access_control: bool,
     metrics: str | None,
     prefix: str,
     timeout: float,
@@ -382,9 +414,18 @@ def redis(
     _rotate_proxy_log()
     tls = find_tls()
     create = partial(RedisProxy, find_controllers(controllers), timeout, prefix)
-    announce = partial(_announce_proxy, "Redis", host, tls is not None, output)
+    announce = partial(_announce_proxy, "Redis", host, tls is not None, no_access_control, output)
     with convert_errors(CannotOpen, Failed):
-        run_proxy(create, host, port, tls, announce, is_plaintext=plaintext, metrics=metrics)
+        run_proxy(
+            create,
+            host,
+            port,
+            tls,
+            announce,
+            is_plaintext=plaintext,
+            is_open=no_access_control,
+            metrics=metrics,
+        )
 
 
 @serve.command()
@@ -412,6 +453,7 @@ def http(
     host: str,
     controllers: str | None,
     plaintext: bool,
+    no_access_control: bool,
     metrics: str | None,
     host_names: tuple[str, ...],
     timeout: float,
@@ -434,9 +476,18 @@ def http(
     _rotate_proxy_log()
     tls = find_tls()
     create = partial(HttpProxy, find_controllers(controllers), timeout, (host, *host_names))
-    announce = partial(_announce_proxy, "HTTP", host, tls is not None, output)
+    announce = partial(_announce_proxy, "HTTP", host, tls is not None, no_access_control, output)
     with convert_errors(CannotOpen, Failed):
-        run_proxy(create, host, port, tls, announce, is_plaintext=plaintext, metrics=metrics)
+        run_proxy(
+            create,
+            host,
+            port,
+            tls,
+            announce,
+            is_plaintext=plaintext,
+            is_open=no_access_control,
+            metrics=metrics,
+        )
 
 
 def _rotate_proxy_log() -> None:
@@ -450,7 +501,7 @@ def _rotate_proxy_log() -> None:
         rotate_in_background(file)
 
 
-def _announce_proxy(protocol: str, host: str, has_tls: bool, output: str, port: int) -> None:
+def _announce_proxy(protocol: str, host: str, has_tls: bool, is_open: bool, output: str, port: int) -> None:
     """Print a proxy's address, and warn if other machines can reach it."""
     at = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     click.echo(f"{protocol} clients are served at {at}", err=output == "json")
@@ -462,8 +513,9 @@ def _announce_proxy(protocol: str, host: str, has_tls: bool, output: str, port: 
             "and data: start it with --tls-cert, --tls-key and --tls-ca",
             err=True,
         )
-    click.echo(
-        f"! anyone who reaches {at} can read and change everything while access control is off: "
-        "`shardkv admin access enable` switches it on",
-        err=True,
-    )
+    if is_open:
+        click.echo(
+            f"! anyone who reaches {at} can read and change everything while access control is off: "
+            "`shardkv admin access enable` switches it on",
+            err=True,
+        )

@@ -34,9 +34,10 @@ from shardkv.wire.rpc.handshake import Authenticator, FoundingId
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import Audit, NodeName, is_valid_for, node_names_in
+from shardkv.wire.security.other_machines import other_machine_denial
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
-from shardkv.wire.util.address import host_of, split_address
+from shardkv.wire.util.address import split_address
 from shardkv.wire.util.extras import install_advice
 
 log = logging.getLogger(__name__)
@@ -134,9 +135,9 @@ class Listeners:
         view = ControllerView(client, dialer, lambda: server.machine.config, lambda: voters(server.replica))
 
         def denial_for(address: str) -> str:
-            if options.tls is None or options.web_open or not authorizer.is_open:
+            if self._is_page_open or not authorizer.is_open:
                 return ""
-            return remote_browser_denial(address)
+            return other_machine_denial(address, "--web-open")
 
         async def fetch(with_sizes: bool) -> Overview:
             """For a browser, a cluster of nodes is also diagnosed while the controllers have no majority."""
@@ -166,18 +167,22 @@ class Listeners:
         self._stops.append(stop)
         log.info("serving the web page at %s://%s/", "http" if options.tls is None else "https", options.web)
 
+    @property
+    def _is_page_open(self) -> bool:
+        """Whether the page serves other machines without access control. It may if the main port does."""
+        options = self._options
+        return options.web_open or (options.tls is None and _is_exposed(options.listen or options.address))
+
     def missing_protections(self, authorizer: AccessControl) -> list[str]:
         """Which of "TLS" and "access control" are missing although other machines can connect."""
         options = self._options
         has_tls = options.tls is not None
         is_main_exposed = _is_exposed(options.listen or options.address)
         is_page_exposed = _is_exposed(options.web)
-        # With TLS, the page admits remote browsers without a login only if `--web-open` is set.
-        is_page_open = is_page_exposed and (not has_tls or options.web_open)
         missing = []
         if not has_tls and (is_main_exposed or is_page_exposed):
             missing.append("TLS")
-        if authorizer.is_open and (is_main_exposed or is_page_open):
+        if authorizer.is_open and (is_main_exposed or (is_page_exposed and self._is_page_open)):
             missing.append("access control")
         return missing
 
@@ -209,15 +214,6 @@ def _is_exposed(address: str) -> bool:
 
 def _cannot_listen(address: str, option: str, error: OSError) -> CannotStart:
     return CannotStart(f"cannot listen on {address}, the address of {option}: {error.strerror or error}")
-
-
-def remote_browser_denial(address: str) -> str:
-    """Why a browser at `address` is rejected while access control is off. Empty if it is on this machine."""
-    if is_loopback(host_of(address)):
-        return ""
-    return (
-        "access control is off, so only browsers on the controller's machine may see this page (see --web-open)"
-    )
 
 
 # ---- Authentication
