@@ -17,19 +17,23 @@ entries writes each page once, and the result does not depend on how the entries
 from __future__ import annotations
 
 import struct
-from array import array
-from zlib import crc32
+from hashlib import blake2b
 
 from shardkv.state import layout
 from shardkv.storage.engine import WriteBatch
 
-# These two decide which expectations hold, so they are part of the format.
+# These three decide which expectations hold, so they are part of the format.
 PAGE_TOUCHES = 64
 PAGES = 2048
-HASH_BYTES = 4
+HASH_BYTES = 8
 PAGE_BYTES = PAGE_TOUCHES * HASH_BYTES
 HEAD = struct.Struct(">QQQ")  # The fields are the gid, the number at the last restart, and the touches since.
 POSITION = struct.Struct(">QQ")  # The fields are the gid and the number of the next touch.
+
+
+def _hash_of(key: bytes) -> bytes:
+    """A user who could construct a collision would learn through its own key when another user's is deleted."""
+    return blake2b(key, digest_size=HASH_BYTES).digest()
 
 
 class TouchRing:
@@ -59,7 +63,7 @@ class TouchRing:
         if not self._first or gid != self._gid or not 0 <= offset <= len(self._hashes):
             return False
         # A match across two hashes is as rare and as harmless as a collision.
-        return self._hashes.find(array("I", [crc32(key)]).tobytes(), offset) < 0
+        return self._hashes.find(_hash_of(key), offset) < 0
 
     def restart(self, gid: int, token: int) -> None:
         """Invalidate all earlier positions. `token` is the group's bound for fencing tokens.
@@ -92,7 +96,7 @@ class TouchRing:
         """Move `keys` into the ring, and drop the pages that the new ones replace."""
         if self._first and self.keys:
             oldest = self._pages().start
-            self._hashes += array("I", map(crc32, self.keys))
+            self._hashes += b"".join(map(_hash_of, self.keys))
             self._count += len(self.keys)
             del self._hashes[: (self._pages().start - oldest) * PAGE_BYTES]
         self.keys.clear()

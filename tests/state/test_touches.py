@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from zlib import crc32
 
 import pytest
 
@@ -22,7 +23,7 @@ PERSIST = pack_ttl(NO_EXPIRY)
 @pytest.fixture
 def small_ring(monkeypatch):
     """The ring keeps between 9 and 12 touches."""
-    for name, value in (("PAGE_TOUCHES", 4), ("PAGE_BYTES", 16), ("PAGES", 3)):
+    for name, value in (("PAGE_TOUCHES", 4), ("PAGE_BYTES", 4 * touches.HASH_BYTES), ("PAGES", 3)):
         monkeypatch.setattr(touches, name, value)
 
 
@@ -49,6 +50,15 @@ DELETIONS = {
     "two phases": lambda groups: groups.transact_in_two_phases(Body(writes=((DELETE, b"k", b""),))),
     "expiry": expire_k,
 }
+
+
+def test_a_key_with_the_same_checksum_does_not_reveal_a_deletion() -> None:
+    own, foreign = (key + crc32(key).to_bytes(4, "little") for key in (b"blog/", b"bank/"))
+    assert crc32(own) == crc32(foreign)
+    groups = Groups(14)
+    watched = watching(groups, own)
+    create_and_delete(groups, foreign)
+    assert groups.transact(watched) and groups.owner(own)[0] == groups.owner(foreign)[0]
 
 
 @both_protocols
