@@ -51,6 +51,15 @@ class Principal:
         """The id that the caller's session has in the log, where each user has separate sessions."""
         return user_session(session, self.user)
 
+    def tag_scope(self, name: bytes) -> bytes:
+        """The scope of the request tags of one of the caller's sessions or idempotency keys.
+
+        Any writer can put a tag into a frame. So the scope includes the token, lest another user guess the name
+        and make the caller's writes fail.
+        """
+        token = self.login.token if self.login is not None else ""
+        return f"{self.user}\n{token}\n".encode(errors="surrogateescape") + name
+
     def forwarded_session(self, session: bytes) -> bytes:
         """The id to send to another replica, so that it logs `logged_session`. It maps only a login's ids."""
         return session if self.login is not None else self.logged_session(session)

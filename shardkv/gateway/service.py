@@ -336,7 +336,7 @@ def _writing_call_of(context: Any, request: Any) -> tuple[Call, WriteIdentity | 
     identity = WriteIdentity(given.session, given.seq, given.issued_ms, given.acked_below)
     tag = call.principal.idempotency_tag
     if tag is None:
-        scope = call.principal.logged_session(identity.session)
+        scope = call.principal.tag_scope(identity.session)
         tag = RequestTag.of(scope, identity.seq, identity.acked_below, _content_of(request))
     call.tag = tag.pack()
     return call, identity

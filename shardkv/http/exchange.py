@@ -212,8 +212,7 @@ class Exchange:
         The session depends on the whole request, so a key that is used again never makes a different write be
         skipped. The groups keep each user's sessions apart. Proxies of all releases must derive the same one.
 
-        The tag lets a shard reject such a write. Its scope includes the token, so that no other user can take a
-        key that is easy to guess.
+        The tag lets a shard reject such a write.
         """
         key = self.header("Idempotency-Key")
         if key is None:
@@ -227,8 +226,8 @@ class Exchange:
         request.identity.session = digest.digest()
         request.identity.seq = 1
         principal = PRINCIPAL.get()
-        scope = f"{principal.user}\n{principal.login.token if principal.login else ''}\n{key}"
-        tag = RequestTag.of(scope.encode(errors="surrogateescape"), 1, 0, request.identity.session)
+        scope = principal.tag_scope(key.encode(errors="surrogateescape"))
+        tag = RequestTag.of(scope, 1, 0, request.identity.session)
         PRINCIPAL.set(replace(principal, idempotency_tag=tag))
 
     def time_remaining(self) -> float:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from contextvars import copy_context
+from unittest import mock
+
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.gateway.principal import PRINCIPAL, Principal
+from shardkv.gateway.service import _writing_call_of
 from shardkv.server.writes.admission import Admission
 from shardkv.state import commands, layout
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import ABANDON, DELETE, PUT, RENEW, TAG_SEQ
 from shardkv.wire.kv.request_tags import RequestTag
+from shardkv.wire.security.auth import Login
 from tests.cluster.grpc_world import (
     HERE,
     THERE,
@@ -157,6 +163,17 @@ def put_tagged(groups: Groups, value: bytes) -> int:
     (reply,) = frames.unpack_reply(groups.log(groups.owner(b"k")[0], command))[1]
     assert len(reply.statuses) == 2
     return reply.statuses[0]
+
+
+@small_world
+async def test_a_user_who_guesses_a_name_and_a_session_cannot_compute_their_tags(world: World) -> None:
+    def tag_with(token: str) -> bytes:
+        PRINCIPAL.set(Principal("ada", Login("ada", token)))
+        write = pb.PutRequest(key=b"k", identity={"session": b"s" * 16, "seq": 1})
+        return _writing_call_of(mock.Mock(time_remaining=lambda: 1.0), write)[0].tag
+
+    first, again, guessed = (copy_context().run(tag_with, token) for token in ("real", "real", "guess"))
+    assert first == again != guessed
 
 
 def test_a_tag_costs_no_quota_and_does_not_delay_a_renewal() -> None:
