@@ -25,7 +25,7 @@ from shardkv.observe.symptoms.slow_parts import slow_notes
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility, round_up
 from shardkv.shardctrler.shard_map import Config, Shard
 from shardkv.web.history import HistoryOptions, Point, visible_rate
-from shardkv.wire.status import ReplicaStatus, ShardStatus, Statuses
+from shardkv.wire.status import ReadSnapshots, ReplicaStatus, ShardStatus, Statuses
 from shardkv.wire.util.document import Json
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, run_at_once
 
@@ -44,7 +44,11 @@ def filter_steps(
             for id, row in status.shards.items()
             if id in shards
         }
-        return status | ReplicaStatus(shards=rows, undecided=visibility.redact_undecided(status.undecided))
+        return status | ReplicaStatus(
+            shards=rows,
+            undecided=visibility.redact_undecided(status.undecided),
+            read_snapshots=status.read_snapshots | ReadSnapshots(holders=[]),
+        )
 
     def filter_controller(status: ReplicaStatus | None) -> ReplicaStatus | None:
         if not status or not status.auto:

@@ -206,3 +206,10 @@ def test_no_group_has_a_colour_of_health() -> None:
     colours = [bytes.fromhex(colour) for colour in re.findall(r"#(\w{6})", line)]
     hues = [colorsys.rgb_to_hsv(*colour)[0] * 360 for colour in colours]
     assert hues and all(190 <= hue <= 300 for hue in hues), "the hues lie between blue and purple"
+
+
+def test_a_user_with_prefixes_does_not_see_who_holds_snapshots() -> None:
+    overview = cluster(a1=leader({1: {}}) | {"read_snapshots": {"open": 1, "holders": ["payroll"]}})
+    visible, _ = filter_for_user(overview, {}, KeyVisibility((b"blog/",)))
+    assert "payroll" in repr(overview.leader(1).as_json())
+    assert visible.leader(1).read_snapshots.as_json() == {"open": 1, "holders": []}
