@@ -26,7 +26,7 @@ class Draft(Redistributor):
         self.base_num = machine.config.num  # The configuration that was copied.
         self.changes: list[Change] = []
 
-    async def execute(self, request: pb.AdminRequest) -> bytes:
+    def execute(self, request: pb.AdminRequest) -> bytes:
         """Take the place of a proposal, and return its reply. Raises AdminRejection."""
         if change := self.machine.plan_change(request):
             self._apply(change)

@@ -1,21 +1,18 @@
 """The leader's safety checks of admin requests, which run before a request enters the log.
 
-The state machine cannot make these checks, because they ask other processes, or raise the feature level.
+The state machine cannot make these checks, because they ask other processes.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 
-from shardkv.raft.protocol.membership import majority
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler._draft import Draft
 from shardkv.shardctrler.access.accounts import Accounts
-from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
 from shardkv.shardctrler.codec import encode_change
 from shardkv.shardctrler.host import ControllerHost
@@ -26,18 +23,13 @@ from shardkv.shardctrler.locating.split_merge_gate import (
     SplitMergeGate,
 )
 from shardkv.shardctrler.long_polls import MAX_WAIT_MS
-from shardkv.shardctrler.machine import (
-    DISABLED_USERS_LEVEL,
-    MOVE_RATE_LEVEL,
-    POLICY_LEVEL,
-    RELOCATION_LEVEL,
-    ControllerMachine,
-)
+from shardkv.shardctrler.machine import DISABLED_USERS_LEVEL, ControllerMachine
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.wire.calls import Code, parse_reply
+from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.steps import run_in_steps
 from shardkv.wire.util.tasks import cancel
@@ -145,6 +137,7 @@ class AdminRequests:
         """Run the leader's safety checks on a request, and propose it."""
         await self._replica.read_barrier()  # The checks below need the current state.
         self._replica.check_leader()
+        self._upgrader.check_floor()
         try:
             self._check_not_recovering()
             if not self._machine.will_execute(request, self._replica.now_ms()):
@@ -163,25 +156,17 @@ class AdminRequests:
                 accounts = self._machine.accounts
                 if accounts.with_enabled_users(request.enable_users.names).users == accounts.users:
                     return self._unchanged_reply()
-            if request.HasField("relocate") and not await self._allow_relocation(request):
+            if request.HasField("relocate") and self._machine.plan_relocation(request) is None:
                 return self._unchanged_reply()
             await self._redistributor.add_placement(request)
             warning = await self._host.preflight(request)
             if request.HasField("retain"):
                 rule, config = request.retain, self._machine.config
                 planner.retain(config, rule.prefixes, rule.minutes, rule.max_bytes)  # This validates the rule.
-                if not rule.prefixes and config.retention is None:  # Without any rule, the level can stay.
+                if not rule.prefixes and config.retention is None:
                     return self._unchanged_reply()
-                await self.require_level(POLICY_LEVEL, "retention rules")
-            if request.HasField("revoke"):
-                warning = await self.allow_revocations(pb.Revoke.FromString(request.revoke).force)
             if request.WhichOneof("op") in ("restore_accounts", "enable_users"):
-                warning = await self.require_level(DISABLED_USERS_LEVEL, "restored users")
-            if request.HasField("set_move_rate") and self._machine.level < MOVE_RATE_LEVEL:
-                if not request.set_move_rate.bytes_per_second:  # There is no limit yet, so the level can stay.
-                    return self._unchanged_reply()
-                BalancerState().set_move_rate(request.set_move_rate.bytes_per_second)  # This validates it.
-                await self.require_level(MOVE_RATE_LEVEL, "this limit")
+                self._check_level(DISABLED_USERS_LEVEL, "restored users")
         except AdminRejection as rejected:
             return rejection_reply(rejected.kind, str(rejected))
         if self._machine.accounts.revokes_admin(request):
@@ -225,7 +210,7 @@ class AdminRequests:
             timeout = CLIENT_TIMEOUT_FRACTION * min(request.wait_ms, MAX_WAIT_MS) / 1000
         request.ClearField("wait_ms")
         settings_before = self._machine.nodes.settings
-        reply = await self._redistributor.propose(request, partial(self._gate.propose, timeout=timeout))
+        reply = await self._gate.propose(request, timeout=timeout)
         leave_note = self._nodes.leave_note(settings_before) if request.HasField("leave") else ""
         return _with_warnings(reply, warning, leave_note)
 
@@ -242,7 +227,7 @@ class AdminRequests:
             self._check_not_recovering()
             await draft.add_placement(request)
             warning = await self._host.preflight(request, draft)
-            reply = await draft.propose(request, draft.execute)
+            reply = draft.execute(request)
         except AdminRejection as rejected:
             preview.reply.ParseFromString(rejection_reply(rejected.kind, str(rejected)))
             return preview
@@ -259,50 +244,22 @@ class AdminRequests:
 
     async def propose_node_join(self, request: pb.AdminRequest) -> bytes:
         """Propose the join of groups that the controllers have started on their own. Raises RaftError."""
+        self._upgrader.check_floor()
         await self._redistributor.add_placement(request)
         try:
             await self._host.preflight(request)
         except AdminRejection as rejected:
             return rejection_reply(rejected.kind, str(rejected))
-        return await self._redistributor.propose(request, self._gate.propose)
+        return await self._gate.propose(request)
 
-    async def _allow_relocation(self, request: pb.AdminRequest) -> bool:
-        """Return whether to record a departed group's new addresses. Raises AdminRejection, RaftError.
-
-        The controllers replace replicas by themselves, which should not rule out a rollback. So the level stays
-        while the known addresses have a majority of the voters: one of those then runs whenever the group
-        serves.
-        """
-        group = self._machine.plan_relocation(request)
-        if group is None:
-            return False
-        known = set(group.addresses).intersection(self._machine.known_groups[group.gid].addresses)
-        if len(known) < majority(len(group.addresses)):
-            await self.require_level(RELOCATION_LEVEL, "new addresses for a group that has left")
-        return self._machine.level >= RELOCATION_LEVEL
-
-    async def allow_revocations(self, is_forced: bool = False) -> str:
-        return await self.require_level(POLICY_LEVEL, "revocations", is_forced)
-
-    async def require_level(self, level: int, feature: str, is_forced: bool = False) -> str:
-        """Raise the feature level for the first use of a feature. That rules out a rollback, so validate the
-        request first. Returns a warning if a controller was skipped. Raises AdminRejection, RaftError.
-        """
-        if self._machine.level >= level:
-            return ""
-        poll = await self._upgrader.poll()
-        # At level 0, an absent controller may run a release that would diverge instead of stopping.
-        may_skip = level <= self._upgrader.assumed_level or (is_forced and self._machine.level > 0)
-        if obstacles := self._upgrader.obstacles(poll, level, may_skip):
-            reason = f"the first use of {feature} must check the controllers' versions: {'; '.join(obstacles)}"
-            raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
-        await self._replica.propose(pb.AdminRequest(level=level).SerializeToString())
-        return "; ".join(
-            f"the controller at {address} did not reply. If it runs a version without {feature}, it stops with "
-            "an error when it returns, until it is upgraded"
-            for address, supported in poll.items()
-            if supported is None
-        )
+    def _check_level(self, level: int, feature: str) -> None:
+        """Raise AdminRejection unless the controllers have this level, which is above the floor."""
+        if self._machine.level < level:
+            raise AdminRejection(
+                RejectionCode.BAD_REQUEST,
+                f"{feature} need feature level {level} of the controllers: {UPGRADE_FIRST}, and then run "
+                "`shardkv admin raise-level`, which rules out a rollback",
+            )
 
     async def _renew_secret_first(self) -> str:
         """Renew the servers' shared secret, because a caller who could read it will no longer be an admin.

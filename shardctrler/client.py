@@ -430,18 +430,18 @@ class ControllerClient:
                 return reply
             is_first = False
 
-    async def claim(self, gid: Gid, incarnation: Incarnation, joined: int, timeout: float) -> int:
+    async def claim(self, gid: Gid, incarnation: Incarnation, joined: int, timeout: float) -> pb.AdminReply:
         """Claim a join for an incarnation of a group (`machine.py::Claims`).
 
         `joined` is the configuration of the join, or 0 for the first possible one.
 
-        Returns the join's configuration. Idempotent. Raises AdminRefused, ControllerUnavailable.
+        The reply has the join's configuration. Idempotent. Raises AdminRefused, ControllerUnavailable.
         """
         claim = pb.Claim(gid=gid, incarnation=incarnation, joined=joined)
         reply = pb.AdminReply.FromString(await self.call("ctl.claim", claim, timeout))
         if reply.refusal:
             raise AdminRefused(reply.refusal, reply.message, reply.num)
-        return reply.num
+        return reply
 
     async def query(self, num: int | None, timeout: float, *, is_firm: bool = False) -> Config:
         """Configuration `num`, or the latest, linearizably. Raises BadQuery, ControllerUnavailable."""

@@ -171,20 +171,22 @@ class Placement(_message.Message):
     def __init__(self, shards: _Optional[_Iterable[int]] = ..., gids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AdminReply(_message.Message):
-    __slots__ = ("refusal", "message", "num", "clock_ms", "unconfirmed", "unconfirmed_groups")
+    __slots__ = ("refusal", "message", "num", "clock_ms", "unconfirmed", "unconfirmed_groups", "group_level")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     NUM_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    GROUP_LEVEL_FIELD_NUMBER: _ClassVar[int]
     refusal: str
     message: str
     num: int
     clock_ms: int
     unconfirmed: _containers.RepeatedScalarFieldContainer[str]
     unconfirmed_groups: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, refusal: _Optional[str] = ..., message: _Optional[str] = ..., num: _Optional[int] = ..., clock_ms: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., unconfirmed_groups: _Optional[_Iterable[int]] = ...) -> None: ...
+    group_level: int
+    def __init__(self, refusal: _Optional[str] = ..., message: _Optional[str] = ..., num: _Optional[int] = ..., clock_ms: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., unconfirmed_groups: _Optional[_Iterable[int]] = ..., group_level: _Optional[int] = ...) -> None: ...
 
 class Move(_message.Message):
     __slots__ = ("shard", "to", "start", "end", "source", "target")

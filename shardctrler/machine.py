@@ -50,7 +50,6 @@ from shardkv.shardctrler.shard_map import (
     Shard,
     ShardId,
 )
-from shardkv.wire.kv.features import begins_at_newest_level
 from shardkv.wire.util.proto_fields import as_field, encode_with
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_once
 
@@ -71,9 +70,7 @@ WALL_DATES_LEVEL = 8  # Changes can be dated by the leader's wall clock (`dates.
 REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can get a new owner without a migration.
 RELOCATION_LEVEL = 10  # The addresses of a group can change after it has left.
 DISABLED_USERS_LEVEL = 11  # A restore can add disabled users, and enable access control in the same step.
-# An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
-# LEVEL right after its first entry.
-AUTOMATIC_LEVEL = LOSS_LEVEL
+FLOOR = RELOCATION_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
 LEVEL = DISABLED_USERS_LEVEL  # The highest level that this release supports.
 
 
@@ -94,6 +91,8 @@ class ControllerMachine(InMemoryMachine):
         self.auto = BalancerState()  # The state of automatic balancing.
         self.nodes = NodeTable()
         self.level = 0  # The feature level.
+        # The newest level of the release that has founded the cluster. It is not part of the snapshots.
+        self.founder_level = 0
         self.in_doubt = False  # `shardkv recover` has run, so the groups may have newer changes of the map.
         self.history = MapHistory()
         self._shard_encoder = ShardEncoder()
@@ -206,16 +205,6 @@ class ControllerMachine(InMemoryMachine):
     def has_claims(self) -> bool:
         """Whether any group has ever followed this history."""
         return any(join.incarnation for joins in self._claims.joins.values() for join in joins)
-
-    @property
-    def founder_level(self) -> int:
-        """A level that the release which created the cluster is known to support, or 0.
-
-        The controllers' state does not name that release. But a cluster gets its first groups when it is
-        created, and only the releases with `POLICY_LEVEL` set the bits that `begins_at_newest_level` tests.
-        """
-        claimed = [join.incarnation for _, join in self._claims if join.incarnation not in (0, ANY_INCARNATION)]
-        return POLICY_LEVEL if claimed and all(map(begins_at_newest_level, claimed)) else 0
 
     # ---- Applying entries
 
@@ -583,6 +572,7 @@ class ControllerMachine(InMemoryMachine):
     def _found_cluster(self, initialize: pb.Initialize) -> None:
         """Set all that a new cluster begins with, except for the map. Raises AdminRejection."""
         self._upgrade_level(initialize.level)
+        self.founder_level = initialize.founder_level
         if initialize.auto:
             self.auto.set_mode(initialize.auto)
         if initialize.founding:

@@ -486,7 +486,7 @@ class ReplicaStatus(Document):
     cluster: str = ""
     version: str = ""
     knows_level: int = 0  # The newest feature level that the process supports.
-    oldest_member_level: int | None = None  # The lowest `knows_level` that it has ever seen among the members.
+    floor_obstacles: list[str] = []  # The members that keep this leader below the floor of the feature levels.
     wall_ms: int = 0
     wall_ahead_ms: float = 0  # The reader sets this. In an overview, it is relative to the cluster's median.
     connections: Connections = Connections()

@@ -25,7 +25,7 @@ from shardkv.shardctrler.balance.heat import HeatMap
 from shardkv.shardctrler.balance.loads import LoadStatistics, PackedLoads, Window
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF
-from shardkv.shardctrler.machine import DRAIN_LEVEL, ControllerMachine
+from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, ShardId, quote_key
 from shardkv.wire.status import BalancerChange, BalancerStatus
@@ -150,7 +150,6 @@ class Balancer:
             since_ms=loads.since_ms,
             merge_cursor=self._merge_cursor,
             excluded=excluded,
-            records_drains=machine.level >= DRAIN_LEVEL,
             changed_in=self._changed_in,
             turn=self._turn,
         )

@@ -46,8 +46,6 @@ class ClusterStatistics:
     since_ms: int = 0  # When the leader began to record peak loads, or a restore ended.
     merge_cursor: bytes = b""  # The key at which the search for cold neighbours begins.
     excluded: ExcludedGroups = field(default_factory=ExcludedGroups)
-    # Whether the feature level lets the state record which moves drained a slow group.
-    records_drains: bool = True
     # The last configuration that changed each group's shards. Without it, every change concerns all groups.
     changed_in: Mapping[Gid, int] | None = None
     turn: int = 0  # The number of earlier decisions. It selects the groups that this one examines.

@@ -27,8 +27,6 @@ from shardkv.shardctrler.shard_map import Gid, Shard, ShardId, quote_key
 
 def drain_slow(view: ClusterView) -> Steps[None]:
     """Move the busiest shard away from each very slow group. Heavily loaded ones are left to the load rule."""
-    if not view.statistics.records_drains:
-        return
     drained_before_ms = view.statistics.now_ms - OPTIONS.drain_interval_ms
     sources = [
         gid

@@ -18,7 +18,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import placement_to_pb
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.locating.whereabouts import Location, locations_in, partners_of, poll_groups
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine, is_redistribution, joining_groups
+from shardkv.shardctrler.machine import ControllerMachine, is_redistribution, joining_groups
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import NO_GROUP, RETURN_REASON, Gid, ShardId
 from shardkv.wire.calls import Dialer
@@ -64,8 +64,7 @@ class RedirectGuard:
         change = None
         with suppress(AdminRejection):  # The state machine rejects the request, and gives the reason.
             change = self._machine.plan_change(self._request)
-        moves = [(move.shard, move.target.gid) for move in change.moves if move.target] if change else []
-        return [*moves, *self._redistributor.corrections(self._request).items()]
+        return [(move.shard, move.target.gid) for move in change.moves if move.target] if change else []
 
     async def _locate(self, shards: list[ShardId]) -> None:
         """Poll the owners of these shards. Only if one has not arrived, poll other groups too."""
@@ -158,7 +157,7 @@ class RedirectGuard:
 
     @property
     def _can_fix_moves(self) -> bool:
-        return is_redistribution(self._request) and self._machine.level >= PLACEMENT_LEVEL
+        return is_redistribution(self._request)
 
     def _fix_moves(self, moves: list[tuple[ShardId, Gid]]) -> None:
         """Let the request make these moves, whatever the map is by then, if its entry can say so."""

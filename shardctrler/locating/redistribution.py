@@ -6,37 +6,22 @@ to the request's log entry if it knows better:
 
 - If groups join again while they still have shards, the placement undoes their leave.
 - Otherwise, if the cluster has a load, the placement keeps that load spread (`even_shares.py`).
-
-Below `PLACEMENT_LEVEL`, an entry cannot have a placement, and a join must not rule out a rollback by raising
-the level. There further changes of the map correct the moves of a join. They cancel the unwanted migrations
-right after they have begun. If the leader fails between the changes, the state machine's choice stands.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.codec import change_from_pb, change_to_pb, group_from_pb, placement_in, placement_to_pb
+from shardkv.shardctrler.codec import change_from_pb, change_to_pb, group_from_pb, placement_to_pb
 from shardkv.shardctrler.even_shares import plan_by_load
 from shardkv.shardctrler.locating.whereabouts import locate_shards
-from shardkv.shardctrler.machine import (
-    LOSS_LEVEL,
-    PLACEMENT_LEVEL,
-    ControllerMachine,
-    is_redistribution,
-    joining_groups,
-)
+from shardkv.shardctrler.machine import ControllerMachine, is_redistribution, joining_groups
 from shardkv.shardctrler.planner import Placement
-from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Gid, ShardId
 from shardkv.wire.calls import Dialer
-
-Propose = Callable[[pb.AdminRequest], Awaitable[bytes]]
-
-CORRECTION_REASON = "these moves suit the loads and the running moves better than those of the join"
 
 
 class Redistributor:
@@ -112,53 +97,13 @@ class Redistributor:
 
     # ---- Proposing
 
-    async def propose(self, request: pb.AdminRequest, propose: Propose) -> bytes:
-        """Propose any request with `propose`, and see to its placement. Returns the reply. Raises RaftError."""
-        if self.machine.level >= PLACEMENT_LEVEL:
-            return await propose(request)
-        corrections = self.corrections(request)
-        request.ClearField("placement")
-        if not corrections:
-            return await propose(request)
-        # The moves to groups that are in the map already come first, so that the join does not overtake them.
-        await self.move_shards(corrections, CORRECTION_REASON, request.user)
-        num = self.machine.config.num
-        reply = pb.AdminReply.FromString(await propose(request))
-        is_only_change = not reply.refusal and reply.num == self.machine.config.num == num + 1
-        if is_only_change and await self._correct_join(corrections, request.user):
-            reply.message = (
-                f"configuration {reply.num + 1} has replaced some moves of this join with better ones: see "
-                "`shardkv admin history`"
-            )
-        return reply.SerializeToString()
-
-    def corrections(self, request: pb.AdminRequest) -> Placement:
-        """The placement of a valid join if its entry cannot have one, and otherwise nothing."""
-        machine, placement = self.machine, placement_in(request)
-        if not placement or machine.level >= PLACEMENT_LEVEL or not joining_groups(request):
-            return {}
-        try:
-            machine.plan_change(request)
-        except AdminRejection:
-            return {}
-        kept = machine.auto.pinned if request.nodes else set()  # The nodes' planner moves no pinned shard.
-        return {shard: gid for shard, gid in placement.items() if shard not in kept}
-
-    async def _correct_join(self, placement: Placement, user: str) -> bool:
-        """Replace the moves of the latest change by `placement`. Returns whether that has changed the map."""
-        sources = self._sources_of(self._change(self.machine.config.num))
-        # A shard that the join moves is not sent to a third group, which would have to wait for the second.
-        targets = {shard: gid for shard, gid in placement.items() if shard not in sources}
-        targets |= {shard: gid for shard, gid in sources.items() if placement.get(shard, gid) == gid}
-        return await self.move_shards(targets, CORRECTION_REASON, user)
-
     async def move_shards(self, targets: Placement, reason: str, user: str) -> bool:
         """Move shards in one change, without pinning them. Returns whether that has changed the map.
 
         Raises RaftError.
         """
         change = planner.move_many(self.machine.config, targets, reason)
-        if not change.moves or self.machine.level < LOSS_LEVEL:
+        if not change.moves:
             return False
         return await self._commit_moves(change, user)
 

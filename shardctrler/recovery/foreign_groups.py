@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from itertools import count
@@ -77,8 +77,6 @@ class ForeignGroups:
         dialer: Dialer,
         unseal: Sealing,
         recovered_nodes: Callable[[], tuple[bytes, list[str]]],
-        allow_retention: Callable[[], Awaitable[object]],
-        allow_revocations: Callable[[], Awaitable[object]],
     ) -> None:
         self._replica, self._machine, self._dialer = replica, machine, dialer
         self._clock = asyncio.get_running_loop().time
@@ -88,9 +86,6 @@ class ForeignGroups:
         self.unseal = unseal  # This decrypts a group's copy of the users.
         # This returns the encoded change that recovers a cluster's nodes, and its description.
         self.recovered_nodes = recovered_nodes
-        # These raise the feature level for a retention rule or for revocations. They raise AdminRejection
-        # and RaftError.
-        self.allow_retention, self.allow_revocations = allow_retention, allow_revocations
 
     async def rejection_reason(self, group: pb.Claim, since: int) -> str:
         """Why a group at configuration `since` must be rejected, or an empty string. Raises RaftError."""
@@ -218,10 +213,6 @@ class ForeignGroups:
         if request.confirmed != digest:
             return as_json(lines, lost, plan=digest)
         try:
-            if message.changes[-1].HasField("retention"):
-                await self.allow_retention()
-            if Accounts.decode(users).revoked:
-                await self.allow_revocations()
             if reassignment.missing_halts():
                 await halt_groups(self._dialer, reassignment, has_halted)
                 return await self.rebuild(request, has_halted=True)

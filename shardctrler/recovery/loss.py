@@ -21,7 +21,7 @@ lost group that comes back queries the controllers before it serves, and exits
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -30,7 +30,7 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.locating.redistribution import Redistributor
-from shardkv.shardctrler.machine import ANY_INCARNATION, REASSIGNMENT_LEVEL, ControllerMachine
+from shardkv.shardctrler.machine import ANY_INCARNATION, ControllerMachine
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.recovery.foreign_groups import (
     CALL_TIMEOUT_SECONDS,
@@ -187,11 +187,8 @@ class GroupLossRecovery:
         machine: ControllerMachine,
         dialer: Dialer,
         nodes: NodeService,
-        require_level: Callable[[int], Awaitable[object]],
         foreign_groups: Callable[[], list[ForeignGroup]] = list,
     ) -> None:
-        """`require_level` raises the controllers' feature level. It raises AdminRejection and RaftError."""
-        self._require_level = require_level
         self._foreign_groups = foreign_groups
         self._replica, self._machine, self._dialer, self._nodes = replica, machine, dialer, nodes
         self._mover = Redistributor(replica, machine, dialer, shard_loads=dict)
@@ -221,8 +218,6 @@ class GroupLossRecovery:
             reason = "the shards of the cancelled moves are not back at their sources yet: repeat the command"
             return as_json([], refused=reason, kind=RejectionCode.OUTDATED, cancelled=cancelled)
         try:
-            if loss.change.reassigned:
-                await self._require_level(REASSIGNMENT_LEVEL)
             if reassignment.missing_halts():
                 await halt_groups(self._dialer, reassignment, has_halted)
                 return await self.rebuild(request, has_halted=True)

@@ -4,9 +4,6 @@ A group's *change log* keeps past writes, for `shardkv history` and for watches 
 (`state/change_log.py`). The cluster's one *rule* says for which key prefixes, for how long, and up to which
 size. A rule without prefixes turns the logs off. The rule is part of the shard map, so a group follows it once
 its `config_num` has reached the number of that map.
-
-A group's *level* is its feature level, like etcd's cluster version (`wire/kv/features.py`). A change log needs
-level 6, `Feature.VERSIONS`, from which keys have versions.
 """
 
 from __future__ import annotations
@@ -19,9 +16,7 @@ from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
-from shardkv.wire.kv.features import Feature
-from shardkv.wire.status import ChangeLogStatus, ReplicaStatus, reachable
-from shardkv.wire.upgrades import NO_VERSIONS_REASON
+from shardkv.wire.status import ChangeLogStatus, ReplicaStatus
 from shardkv.wire.util.text import format_size as format_byte_count
 from shardkv.wire.util.text import format_time
 
@@ -32,8 +27,6 @@ async def set_rule(session: Session, rule: pb.Retention, timeout: float) -> Over
     """Set the rule, and wait until every group follows it. Raises Failed, AdminRefused."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout
-    if rule.prefixes:  # Clearing the rule works at any level.
-        await _require_versions(session, timeout, deadline)
     num = await session.controller.admin(pb.AdminRequest(retain=rule), timeout)
     while True:
         overview = await session.overview(timeout, with_sizes=False)
@@ -43,23 +36,6 @@ async def set_rule(session: Session, rule: pb.Retention, timeout: float) -> Over
         if clock() >= deadline:
             reason = f"group {late[0]} has not learned it yet: `shardkv status` shows why"
             raise Failed(f"the rule is set, but {reason}", UNREACHABLE)
-        await asyncio.sleep(POLL_SECONDS)
-
-
-async def _require_versions(session: Session, timeout: float, deadline: float) -> None:
-    """Raise Failed unless every group is at the feature level that a change log needs."""
-    while True:
-        overview = await session.overview(timeout, with_sizes=False)
-        levels = {gid: _newest(overview, gid).level for gid in overview.config.groups}
-        lowest = min(levels, key=lambda gid: levels[gid], default=None)
-        if lowest is None or levels[lowest] >= Feature.VERSIONS.level:
-            return
-        # Level 0 may be a new group, which reaches its level within moments.
-        may_be_new = levels[lowest] == 0
-        if not may_be_new or asyncio.get_running_loop().time() >= deadline:
-            if not reachable(overview.replicas(lowest)):
-                raise Failed(f"the rule was not set: start group {lowest}, whose level is unknown", UNREACHABLE)
-            raise Failed(f"the rule was not set, because group {lowest} has no versions: {NO_VERSIONS_REASON}")
         await asyncio.sleep(POLL_SECONDS)
 
 

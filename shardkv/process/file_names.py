@@ -12,7 +12,7 @@ A replica's directory has these files. `docs/formats.md` lists the versions of t
     rocks/, rocks/DEAD          a group's database, and its number of deleted bytes at a clean stop
     rocks/TRIAL                 the free space with which a compaction was tried that may not fit
     accounts, audit.log         the copy of the users and revocations, and the audit log
-    oldest-member               the level of the oldest version that a member was seen to run, if that is older
+    oldest-member               unused; releases up to 0.17 may have left it
                                 than the replica's own
     archived                    empty; the group has had an archiver
     controllers                 the controllers' addresses, if they differ from `--controllers`

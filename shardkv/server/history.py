@@ -28,7 +28,6 @@ from shardkv.server._large_entries import count_that_fits
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import inside, overlap
-from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.state.change_rows import previous_ttls_of, transaction_ids_of, values_of
 from shardkv.state.machine import ShardMachine
@@ -49,16 +48,13 @@ from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.log_summary import Arrival, LogSummary
 from shardkv.wire.kv.watches import Span, pack_previous
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus
-from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 
 class HistoryService(Service):
     """Serves the change log, and reports its extent in the status."""
 
-    def __init__(
-        self, replica: Replica, machine: ShardMachine, levels: LevelUpgrader, time: ClusterTime
-    ) -> None:
-        self._replica, self._machine, self._levels, self._time = replica, machine, levels, time
+    def __init__(self, replica: Replica, machine: ShardMachine, time: ClusterTime) -> None:
+        self._replica, self._machine, self._time = replica, machine, time
 
     def handlers(self) -> dict[str, CallHandler]:
         return {"kv.history": self._on_history}
@@ -73,19 +69,19 @@ class HistoryService(Service):
         return ReplicaStatus(change_log=status)
 
     async def _on_history(self, payload: bytes) -> bytes:
-        return await read_history(self._replica, self._machine, payload, self._levels, self._time.now_ms)
+        return await read_history(self._replica, self._machine, payload, self._time.now_ms)
 
 
 async def read_history(
-    replica: Replica, machine: ShardMachine, payload: bytes, levels: LevelUpgrader, now_ms: Callable[[], int]
+    replica: Replica, machine: ShardMachine, payload: bytes, now_ms: Callable[[], int]
 ) -> bytes:
     """Reply with the next page. `now_ms` is the clock of the changes. Raises MalformedFrame, RaftError."""
     request = HistoryRequest.unpack(payload)
     await replica.read_barrier()
     if machine.ownership.config_num < request.config_num:
         return reject(Code.RETRY, f"it has not learned configuration {request.config_num} yet")
-    if not machine.has_versions:
-        return _reject_below_level(machine.gid, levels)
+    if not machine.has_versions:  # Its leader has yet to rise to the floor.
+        return reject(Code.RETRY, "its group has no versions yet")
     return ok_reply(_read_page(replica, machine, request, now_ms()).pack())
 
 
@@ -222,16 +218,6 @@ def _arrivals(machine: ShardMachine, span: Span) -> list[Arrival]:
         if each.peer is not None
     ]
     return [each for each in found if overlap(*each.span, *span)]
-
-
-def _reject_below_level(gid: int, levels: LevelUpgrader) -> bytes:
-    """Say why the group has no versions yet. Only a new group reaches their level by itself."""
-    if levels.goal < Feature.VERSIONS.level:
-        return reject(Code.BAD_REQUEST, NO_VERSIONS_REASON)
-    reason = f"group {gid} is new, and has not reached feature level {Feature.VERSIONS.level} yet"
-    if obstacles := levels.last_obstacles(Feature.VERSIONS.level):
-        return reject(Code.BAD_REQUEST, f"{reason}: {'; '.join(obstacles)}")
-    return reject(Code.RETRY, reason)
 
 
 def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int) -> int:

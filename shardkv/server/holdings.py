@@ -21,7 +21,7 @@ from shardkv.state.ownership import Ownership, State
 from shardkv.state.projection import Projection
 from shardkv.state.reassignment import busy_shards
 from shardkv.wire.calls import ok_reply
-from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.features import LEVEL
 
 
 class HoldingsService(Service):
@@ -53,7 +53,6 @@ class HoldingsService(Service):
 
     async def _halt(self, halt: ctl.Halt) -> None:
         self._replica.check_leader()
-        await self._tasks.require_level(Feature.REASSIGNMENTS.level)
         await self._replica.propose(commands.halt(halt.SerializeToString()))
         if busy := busy_shards(self._machine.ownership).intersection(halt.shards):
             raise Busy(f"a split, a merge or a restore of shard {min(busy)} must end first")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import hmac
-from collections.abc import Callable
 from contextlib import suppress
 
 from shardkv import shardkv_pb2 as pb
@@ -15,7 +14,6 @@ from shardkv.state import commands, restore_steps
 from shardkv.state.codec import table_from_pb
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import ok_reply
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import Limits
 
 # A table waits at most this long for the engine's compactions. The command's timeout must be longer.
@@ -28,33 +26,23 @@ ARCHIVER_WAIT_SECONDS = 5.0
 class RestoreService(Service):
     """Serves the steps and the chunks of a restore."""
 
-    def __init__(
-        self, replica: Replica, machine: ShardMachine, limits: Limits, check_level: Callable[[], None]
-    ) -> None:
-        """`check_level` raises Busy while the group's feature level does not allow TTLs."""
+    def __init__(self, replica: Replica, machine: ShardMachine, limits: Limits) -> None:
         self._replica, self._machine, self._limits = replica, machine, limits
-        self._check_level = check_level
         self._table_order = asyncio.Lock()  # It keeps the tables in their order of arrival.
 
     def handlers(self) -> dict[str, CallHandler]:
         return {"kv.restore": self._on_step, "kv.restore_chunk": self._on_chunk}
 
     async def _on_step(self, payload: bytes) -> bytes:
-        return ok_reply(await restore_step(self._replica, self._machine, payload, self._check_level))
+        return ok_reply(await restore_step(self._replica, self._machine, payload))
 
     async def _on_chunk(self, payload: bytes) -> bytes:
-        reply = await restore_chunk(
-            self._replica, self._machine, payload, self._limits, self._check_level, self._table_order
-        )
+        reply = await restore_chunk(self._replica, self._machine, payload, self._limits, self._table_order)
         return ok_reply(reply)
 
 
-async def restore_step(
-    replica: Replica, machine: ShardMachine, payload: bytes, check_level: Callable[[], None]
-) -> bytes:
-    """Apply a RestoreStep, and return a RestoreReply. `check_level` is called for a step with a fencing token.
-    Raises DecodeError, ValueError, RaftError.
-    """
+async def restore_step(replica: Replica, machine: ShardMachine, payload: bytes) -> bytes:
+    """Apply a RestoreStep, and return a RestoreReply. Raises DecodeError, ValueError, RaftError."""
     step = pb.RestoreStep.FromString(payload)
     if step.kind == pb.RestoreStep.LOOK:
         await replica.read_barrier()
@@ -63,24 +51,16 @@ async def restore_step(
         return locks.SerializeToString()
     if not step.run or (not step.generation and step.kind == pb.RestoreStep.BEGIN):
         raise ValueError("a step of a restore must name its run, and the first step also a generation")
-    if step.last_fence:
-        check_level()
     reply = await replica.propose(commands.restore(payload))
     # Concatenated messages are merged. The state machine cannot set this field, because engines may differ.
-    has_tables = step.kind == step.BEGIN and _has_tables(machine)
+    has_tables = step.kind == step.BEGIN and machine.engine.has_tables
     return reply + pb.RestoreReply(has_tables=has_tables).SerializeToString()
 
 
 async def restore_chunk(
-    replica: Replica,
-    machine: ShardMachine,
-    payload: bytes,
-    limits: Limits,
-    check_level: Callable[[], None],
-    table_order: asyncio.Lock,
+    replica: Replica, machine: ShardMachine, payload: bytes, limits: Limits, table_order: asyncio.Lock
 ) -> bytes:
-    """Apply a RestoreChunk, and return a RestoreReply. `check_level` is called for a chunk with TTLs. Raises
-    DecodeError, ValueError, RaftError.
+    """Apply a RestoreChunk, and return a RestoreReply. Raises DecodeError, ValueError, RaftError.
 
     Tables are checked concurrently. They queue at `table_order`, so that they are proposed in order of arrival.
     """
@@ -101,8 +81,6 @@ async def restore_chunk(
         return await replica.propose(commands.with_table(table_data, command))
     if not hmac.compare_digest(hashlib.sha256(chunk.page).digest(), chunk.digest):
         raise ValueError(f"chunk {chunk.number} of shard {chunk.shard} does not match its digest")
-    if chunk.ttls:
-        check_level()
     await _wait_for_archiver(replica)
     replica.check_space()
     return await replica.propose(commands.restore_chunk(packed))
@@ -115,10 +93,6 @@ async def _wait_for_archiver(replica: Replica) -> None:
                 await replica.wait_for_ready()
 
 
-def _has_tables(machine: ShardMachine) -> bool:
-    return machine.level >= Feature.TABLES.level and machine.engine.has_tables
-
-
 async def _check_table(
     replica: Replica, machine: ShardMachine, chunk: pb.RestoreChunk, data: bytes | memoryview
 ) -> None:
@@ -128,9 +102,7 @@ async def _check_table(
     shard's range.
     """
     replica.check_leader()
-    if not _has_tables(machine):
-        await replica.read_barrier()  # A new leader may not have applied the feature level yet.
-    if not _has_tables(machine):
+    if not machine.engine.has_tables:
         raise ValueError("the group's leader does not accept tables: run the restore again")
     await _wait_for_archiver(replica)
     replica.check_space()

@@ -9,7 +9,6 @@ from shardkv.shardctrler.shard_map import Group
 from shardkv.state.floors import Floors
 from shardkv.state.ownership import Cursor, Event, QueuedEvent, RestoreLock, ShardDescriptor, State
 from shardkv.storage.engine import Table
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import pack_page, unpack_page
 from shardkv.wire.kv.key_ranges import KeyRanges
 
@@ -40,12 +39,8 @@ def floors_from_pb(messages: Iterable[pb.Floor]) -> Floors:
     return tuple((message.start, message.version) for message in messages)
 
 
-def put_items(reply: pb.PullReply, items: Items, level: int) -> list[bytes]:
-    """Put a chunk's items into the reply for a target at this feature level. Returns the keys in that order."""
-    if level < Feature.PACKED_PAGES.level:
-        for key, value in items.items():
-            reply.items.add(key=key, value=value or b"", absent=value is None)
-        return list(items)
+def put_items(reply: pb.PullReply, items: Items) -> list[bytes]:
+    """Put a chunk's items into the reply. Returns the keys in the order in which it has them."""
     if None not in items.values():  # The common case needs no Python loop.
         reply.page = pack_page(True, b"", items.items())  # type: ignore[arg-type]
         return list(items)

@@ -10,11 +10,11 @@ from shardkv.backup.creation import copy_set
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import FORMAT, FORMAT_WITH_TTLS, FORMAT_WITH_VERSIONS
 from shardkv.backup.source import GroupView
-from shardkv.server.migration import tasks
 from shardkv.state import commands
 from shardkv.wire.kv.packed_pairs import PackedPairs
 from tests.backup.in_memory import InMemory
 from tests.doubles import inline
+from tests.server.feature_levels import supporting
 from tests.sim.world import in_world
 
 with_one_group = in_world(groups=(1,), replicas=1, controllers=1, shards=1)
@@ -37,11 +37,10 @@ async def back_up(world, *after_views, on_note=lambda note: None):
         return await Backup(world.controller, world._dialer, InMemory(), Random(1), on_note=on_note).create()
 
 
-@mock.patch.object(tasks, "new_incarnation", mock.Mock(return_value=1 << 63))  # As in an earlier release.
+@supporting(5)
 @with_one_group
 async def test_a_backup_has_the_oldest_format_that_can_hold_its_view_and_its_log(world):
     clerk, leader = world.clerk(), await world.leader(1)
-    await leader.raft.propose(commands.raise_level(5))
     assert (await back_up(world)).format == FORMAT
     await clerk.put("k", "1", ttl=600)
     assert (await back_up(world)).format == FORMAT_WITH_TTLS

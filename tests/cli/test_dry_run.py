@@ -9,7 +9,6 @@ import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import BadQuery
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.server import ControllerServer
 from tests.helpers.refusals import assert_refused
 from tests.sim.environment.network import SimDialer
@@ -226,9 +225,8 @@ async def test_a_dead_group_gets_a_warning_and_an_unknown_size(world):
     assert "unknown size" in result.stdout
 
 
-@pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])
 @pytest.mark.parametrize("command", ["leave", "join", "rebalance"])
-def test_unfinished_moves_are_cancelled_only_in_the_plan(command, level):
+def test_unfinished_moves_are_cancelled_only_in_the_plan(command):
     @in_world(groups=(1, 2, 3), shards=3, **small)
     async def scenario(world):
         machine = world.of(0)[0].controller.machine
@@ -240,27 +238,25 @@ def test_unfinished_moves_are_cancelled_only_in_the_plan(command, level):
             await world.move(2, 3)
         use_preflight(world)
         words = {"leave": ["admin", "leave", "3"], "rebalance": ["admin", "rebalance"]}.get(command)
-        await assert_same_history(world, machine, level, words or await join(world, 4))
+        await assert_same_history(world, machine, words or await join(world, 4))
 
     scenario()
 
 
-@pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])
-def test_a_join_under_load_has_the_moves_that_suit_the_load(level):
+def test_a_join_under_load_has_the_moves_that_suit_the_load():
     @in_world(groups=(1, 2), shards=6, **small)
     async def scenario(world):
         server = world.of(0)[0].controller
         server.redistributor.shard_loads = lambda: {1: 900.0, 2: 800.0, 3: 1.0, 4: 700.0, 5: 1.0, 6: 1.0}
-        await assert_same_history(world, server.machine, level, await join(world, 3))
+        await assert_same_history(world, server.machine, await join(world, 3))
 
     scenario()
 
 
-async def assert_same_history(world, machine, level, words):
+async def assert_same_history(world, machine, words):
     """The plan has the moves of all changes of the real command, including those that it does not print."""
-    with mock.patch.object(machine, "level", level), mock.patch.object(machine, "_upgrade_level"):
-        plan = json.loads((await dry_run(world, *words, "-o", "json")).stdout)
-        assert (await Console(world).type(*words)).exit_code == 0
+    plan = json.loads((await dry_run(world, *words, "-o", "json")).stdout)
+    assert (await Console(world).type(*words)).exit_code == 0
     changes = machine.changes_since(plan["num"], 100)
     made = [(move.shard, move.source.gid, move.target.gid) for change in changes for move in change.moves]
     assert made and [(move["shard"], move["from"], move["to"]) for move in plan["moves"]] == made

@@ -12,7 +12,6 @@ from shardkv import Entry, TransactionConflict
 from shardkv.client.entries import EntryReader, to_entry
 from shardkv.client.errors import BadRequest
 from shardkv.client.txn.buffer import put_keeping_ttl
-from shardkv.server.group import GroupServer
 from shardkv.server.reads.operations import HANDLERS
 from shardkv.state import commands
 from shardkv.state.txn.lock_table import deadline_range
@@ -35,7 +34,6 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from shardkv.wire.kv.ttl import pack_hold, pack_renew, pack_ttl
-from shardkv.wire.status import ReplicaStatus
 from tests.helpers.cases import cases
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import in_world
@@ -277,27 +275,3 @@ def test_below_level_3_a_group_applies_new_transactions_as_03_does():
             group.write(frames.TRANSACT_FULL, b"k", each) for each in (reading_deadline, keeping_ttl)
         ] == statuses
         group.do(commands.raise_level(LEVEL))
-
-
-def test_entries_work_in_transactions_during_an_upgrade_and_are_validated_right_after_it():
-    known, status = [0], GroupServer.status
-
-    @in_world(groups=(1,), shards=1, controllers=1)
-    async def scenario(world):
-        clerk = world.clerk(5.0)
-        await clerk.put("k", "v")
-        async with clerk.transaction() as tx:
-            put_keeping_ttl(tx, b"k", (await tx.get_entry("k")).value + b"!")
-        assert await clerk.get_entry("k") == Entry(b"v!", None)
-        known[0] = LEVEL
-        await asyncio.sleep(10)
-        with pytest.raises(TransactionConflict):
-            async with clerk.transaction() as tx:
-                await tx.get_entry("k")
-                await clerk.expire("k", 100)
-                tx.put("j", "1")
-
-    with mock.patch.object(
-        GroupServer, "status", lambda *all: status(*all) | ReplicaStatus(knows_level=known[0])
-    ):
-        scenario()

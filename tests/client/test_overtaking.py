@@ -162,12 +162,11 @@ def test_the_end_of_the_window_of_a_session_postpones_the_next_write():
     [
         (None, {"has_space": False}),
         (None, {"is_full": True}),
-        (None, {"version": frames.BASE_VERSION}),
         (None, {"limits": Limits(value_bytes=8)}),
         (frames.FORBIDDEN, {}),
         (frames.busy_kind(1.0), {}),
     ],
-    ids=["low disk", "full disks", "feature level", "size limit", "permission", "quota"],
+    ids=["low disk", "full disks", "size limit", "permission", "quota"],
 )
 def test_admission_control_accepts_no_write_behind_a_rejected_one(mark, conditions):
     group = DrivenMachine()

@@ -29,7 +29,6 @@ from shardkv.client.queues import claims, clock, search, store, worker
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH
 from tests.helpers.cases import cases
 from tests.sim.loop import world_time
-from tests.sim.nodes.machine import older_release
 from tests.sim.world import World, in_world
 
 TTL = 3.0
@@ -322,19 +321,6 @@ async def test_bad_arguments_change_nothing(world: World) -> None:
     copy = pickle.loads(pickle.dumps(job))
     assert (copy.id, copy.payload, copy.attempt, copy.held) == (job.id, b"job", 1, False)
     assert await queue.stats() == QueueStats(0, 0, 1, 0, None)
-
-
-@in_world(groups=(), controllers=1, replicas=1)
-async def test_a_group_without_versions_says_how_to_get_them(world: World) -> None:
-    with older_release(5):
-        await world.join(1)
-        await world.settle()
-        await world.wait_for_levels()
-    queue = world.clerk().queue("q")
-    await queue.put("job")
-    with pytest.raises(BadRequest, match="shardkv admin raise-level"):
-        await queue.take()
-    assert await queue.size() == 1
 
 
 # ---- Waiting

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.features import FLOOR, LEVEL
 from tests.sim.nodes.machine import older_release
 from tests.sim.world import in_world
 
@@ -36,8 +36,8 @@ async def test_the_callers_of_a_rate_limiter_share_their_commits(world):
     assert await last_index(world) - first_index < 200
 
 
-@pytest.mark.parametrize(("level", "entries"), [(Feature.ORDERED_EXPIRES.level - 1, 2), (LEVEL, 1)])
-def test_a_pair_needs_two_commits_below_its_feature_level(level, entries):
+@pytest.mark.parametrize("level", [FLOOR, LEVEL])
+def test_a_pair_needs_one_commit(level):
     @older_release(level)
     @in_world(groups=[1], shards=1, controllers=1)
     async def scenario(world):
@@ -46,7 +46,7 @@ def test_a_pair_needs_two_commits_below_its_feature_level(level, entries):
         await clerk.put("first", "")
         first_index = await last_index(world)
         await count_request(clerk)
-        assert await last_index(world) - first_index == entries
+        assert await last_index(world) - first_index == 1
         assert await clerk.get("requests") == b"1"
         assert 59 < await clerk.ttl("requests") <= 60
 

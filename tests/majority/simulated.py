@@ -16,12 +16,11 @@ from unittest import mock
 
 from shardkv.client.runtime.waiting import Wakeup
 from shardkv.raft.membership.reconfigure import transfer_leadership
-from shardkv.server.migration import tasks
 from shardkv.wire.kv.features import Feature
 from tests.helpers.waiting import eventually
 from tests.majority.cells import LINK_BYTES_PER_SECOND, LOOKUP_SECONDS, Condition, Kind
 from tests.majority.cluster import Cluster
-from tests.shardctrler.older_controllers import UNMARKED, founded_by_an_earlier_release
+from tests.shardctrler.older_controllers import founded_by_an_earlier_release
 from tests.sim import loop
 from tests.sim.environment.name_server import NameServer
 from tests.sim.environment.network import SimDialer
@@ -182,7 +181,6 @@ class SimulatedByHand(SimulatedCluster):
     async def _start_world(self) -> None:
         if self.kind is Kind.RAISED:
             self.stack.enter_context(founded_by_an_earlier_release())
-            self.stack.enter_context(mock.patch.object(tasks, "new_incarnation", return_value=UNMARKED))
         self.world = World(SEED, Settings(auto="off"))
         await self.world.start_all()
         await self.world.join(1, 2)

@@ -9,7 +9,7 @@ import pytest
 from shardkv.server.expiry.ticks import ExpiryTicker
 from shardkv.server.migration import source
 from shardkv.server.writes import _low_space
-from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
+from shardkv.shardctrler.upgrades import feature_levels
 from shardkv.state import commands, expiry
 from shardkv.state.expiry import Expiry
 from shardkv.state.timers import EXPIRY_ENTRY
@@ -97,7 +97,7 @@ def a_stall_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 def feature_levels_of_replicas_are_not_checked(patch: pytest.MonkeyPatch) -> None:
-    async def level_of(self: LevelUpgrader, address: str) -> int:
+    async def level_of(dialer: object, gid: int, address: str) -> int:
         return LEVEL
 
-    patch.setattr(LevelUpgrader, "_supported_level", level_of)
+    patch.setattr(feature_levels, "supported_level", level_of)

@@ -65,7 +65,7 @@ def sessions_do_not_migrate(patch: pytest.MonkeyPatch) -> None:
         kept = {key: value for key, value in items_of(reply).items() if not key.startswith(b"s")}
         reply.ClearField("items")
         reply.ClearField("gone")
-        put_items(reply, kept, request.level)
+        put_items(reply, kept)
         return reply
 
     patch.setattr(source, "pull", pull)

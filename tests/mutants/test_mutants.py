@@ -68,7 +68,7 @@ from tests.raft import (
     test_wal,
     test_without_state,
 )
-from tests.server import test_group_commit, test_migration, test_reply_limits, test_watches
+from tests.server import test_group_commit, test_group_levels, test_migration, test_reply_limits, test_watches
 from tests.server import test_transactions as steps
 from tests.shardctrler import test_controller
 from tests.sim import (
@@ -553,7 +553,7 @@ MUTANTS: dict[Patch, Finder] = {
     expiry.ticks_pile_up: invariant(test_expiry.test_a_tick_waits_for_the_one_before),
     expiry.a_stall_counts: invariant(test_expiry.test_a_tick_counts_at_most_one_second),
     expiry.feature_levels_of_replicas_are_not_checked: invariant(
-        test_expiry.test_ttls_are_accepted_once_all_replicas_support_them
+        test_group_levels.test_an_older_member_blocks_all_changes_and_is_named
     ),
 }
 

@@ -75,7 +75,7 @@ def new_controllers(shards):
 
 
 async def _allow(*_):
-    """The controllers have the newest feature level, and no nodes."""
+    """The controllers have no nodes."""
     return ""
 
 
@@ -83,6 +83,9 @@ class Controllers(Process):
     """It has the attributes of a `ControllerServer` that the borrowed handlers need."""
 
     _on_claim = ControllerServer._on_claim
+    _claim = ControllerServer._claim
+    _is_new_cluster = ControllerServer._is_new_cluster
+    _upgrader = SimpleNamespace(check_floor=lambda: None)  # The controllers begin at the newest level.
     _on_rebuild = ControllerServer._on_rebuild
     _reject_if_lost = ControllerServer._reject_if_lost
 
@@ -92,12 +95,10 @@ class Controllers(Process):
         self.adopt(state)
         self._running = set()
         with self.loop:
-            self.foreign_groups = ForeignGroups(
-                self, self.machine, self, bytes, lambda: (b"", []), _allow, _allow
-            )
+            self.foreign_groups = ForeignGroups(self, self.machine, self, bytes, lambda: (b"", []))
         self.foreign_groups._started_at -= DISCOVERY_SECONDS
         nodes = SimpleNamespace(replace_lost_groups=_allow)
-        self.losses = GroupLossRecovery(self, self.machine, self, nodes, _allow, self.foreign_groups.status)
+        self.losses = GroupLossRecovery(self, self.machine, self, nodes, self.foreign_groups.status)
         self.handlers = {
             "ctl.claim": self._on_claim,
             "ctl.query": self._on_query,

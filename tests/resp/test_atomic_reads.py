@@ -14,14 +14,18 @@ from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import SMALL_BYTES, ReadBudget
 from shardkv.server.reads.budget import Budget
 from shardkv.server.reads.reader import Reader
+from shardkv.server.snapshots.service import SnapshotService
 from shardkv.wire.calls import Code, reject
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
+from shardkv.wire.kv.snapshots import Outcome, SnapshotReply
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import SimulatedProxy
-from tests.sim.nodes.machine import older_release
 from tests.sim.world import in_world
+
+without_snapshots = mock.patch.object(
+    SnapshotService, "handle", mock.AsyncMock(return_value=SnapshotReply(Outcome.NOT_YET))
+)
 
 
 @pytest.mark.costly
@@ -144,7 +148,7 @@ async def test_exists_works_on_values_that_are_too_large_to_validate(world):
 
 
 @pytest.mark.costly
-@older_release(Feature.BARRIERS.level - 1)
+@without_snapshots
 @in_world(shards=1, controllers=1, replicas=1)
 async def test_reads_never_see_half_of_a_write_in_groups_without_snapshots(world):
     await spread(world)
@@ -204,7 +208,7 @@ async def test_exists_fails_if_the_reads_of_others_leave_no_memory_to_validate_i
 
 
 @mock.patch.object(buffer, "MAX_VALIDATION_ATTEMPTS", 0)  # Reads alone never validate anything.
-@older_release(Feature.BARRIERS.level - 1)
+@without_snapshots
 @in_world(shards=1, controllers=1, replicas=1)
 async def test_a_reader_that_gets_no_snapshot_is_denied_only_if_it_may_not_read(world):
     await spread(world)

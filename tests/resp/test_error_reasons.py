@@ -7,18 +7,12 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client.errors import DeadlineExceeded, PermissionDenied, reason_of
+from shardkv.client.errors import PermissionDenied, reason_of
 from shardkv.raft.protocol.space import Space
 from shardkv.resp.commands import keyspace
-from shardkv.server.writes.path import FRAME_VERSIONS
 from shardkv.wire.calls import WRONG_LOGIN, Code, Reason, reject
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import World, in_world
-
-
-def frames_of_level_0():
-    """Make the groups admit only the operations of feature level 0, as they do beside a replica of 0.2."""
-    return mock.patch("shardkv.server.writes.path.FRAME_VERSIONS", [FRAME_VERSIONS[0]] * len(FRAME_VERSIONS))
 
 
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
@@ -39,24 +33,6 @@ async def test_a_wrong_login_is_distinguished_from_a_denied_key(world: World) ->
             ):
                 await clerk.get(WRONG_LOGIN)
             assert reason_of(raised.value) is expected
-
-
-@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
-async def test_a_write_that_waits_for_an_upgrade_times_out_with_that_reason(world: World) -> None:
-    clerk = world.clerk(timeout=1.0)
-    await clerk.put("key", "value")
-    with frames_of_level_0(), pytest.raises(DeadlineExceeded) as raised:
-        await clerk.put("key", "value", ttl=5)
-    assert reason_of(raised.value) is Reason.FEATURE_NOT_ENABLED
-
-
-@pytest.mark.costly
-@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
-async def test_a_delete_of_several_keys_works_at_a_group_that_cannot_return_results(world: World) -> None:
-    client = SimulatedProxy(world).connect()
-    await client.pipeline([["SET", "a", 1], ["SET", "b", 2]])
-    with frames_of_level_0():
-        assert await client("DEL", "a", "b", "c") == 2
 
 
 @pytest.mark.costly

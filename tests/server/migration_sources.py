@@ -5,6 +5,7 @@ from __future__ import annotations
 from shardkv import shardkv_pb2 as pb
 from shardkv.state.codec import cursor_to_pb
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.features import LEVEL
 from tests.state.one_machine import write
 from tests.state.source_group import Source
 
@@ -12,7 +13,7 @@ ITEMS = [b"da", b"db", b"dc", b"dd", b"de", b"df"]
 
 
 def request_from(cursor, **fields):
-    fields = {"shard": 1, "epoch": 2, "gid": 1, "joined": 1, "can_finish": True, **fields}
+    fields = {"shard": 1, "epoch": 2, "gid": 1, "joined": 1, "can_finish": True, "level": LEVEL, **fields}
     return pb.PullRequest(**fields, **{"from": cursor_to_pb(cursor)})
 
 

@@ -46,7 +46,7 @@ def item(number, shard=1):
 
 def chunk(end, items=(), **fields):
     reply = pb.PullReply(ready=True, next=cursor_to_pb(end), **fields)
-    put_items(reply, dict.fromkeys(items, b"value"), LEVEL)
+    put_items(reply, dict.fromkeys(items, b"value"))
     return reply.SerializeToString()
 
 
@@ -131,18 +131,8 @@ class Controllers:
 class Levels:
     """Stands in for the `LevelUpgrader`."""
 
-    def __init__(self):
-        self.is_requested, self.is_imminent, self.obstacles = False, False, []
-
-    def request(self):
-        self.is_requested = True
-
-    def will_upgrade_soon(self):
-        self.request()
-        return self.is_imminent
-
-    def last_obstacles(self, level):
-        return self.obstacles
+    def is_below_floor(self):
+        return False
 
 
 class Proposal(NamedTuple):

@@ -11,7 +11,7 @@ from shardkv.state.codec import cursor_from_pb, cursor_to_pb, items_of
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, ShardDescriptor
 from shardkv.state.values import HEADER, MARKER
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import (
     APPEND,
     DELETE,
@@ -78,7 +78,7 @@ def test_a_write_costs_what_the_copy_must_send_for_it(operations, cost):
 
 def copied_keys(group, baseline, start=b""):
     """The keys that the copy of the data sends."""
-    request = PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=group.machine.level)
+    request = PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=LEVEL)
     getattr(request, "from").CopyFrom(cursor_to_pb(Cursor(DATA, start)))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(source.journal, "since", lambda *_: iter(()))

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
@@ -44,7 +43,6 @@ from tests.server.random_frames import (
 )
 from tests.sim import loop
 from tests.sim.loop import world_time
-from tests.sim.nodes.machine import older_release
 from tests.sim.processes import Process, Settings
 from tests.sim.world import World
 
@@ -147,8 +145,8 @@ def all_of(*methods: str) -> Callable[[str, Sample], bool]:
     return lambda method, sample: method in methods
 
 
-def writes_from_version(version: int) -> Callable[[str, Sample], bool]:
-    return lambda method, sample: method == "kv.write" and sample.frame[3] >= version
+def raise_the_floor(process: Process, patch: Patch) -> None:
+    patch.setattr(process.group._upgrader, "floor", process.group.machine.level + 1)
 
 
 def named(wanted_method: str, name: str) -> Callable[[str, Sample], bool]:
@@ -161,7 +159,6 @@ class Condition(NamedTuple):
     declines: Callable[[str, Sample], bool] = never
     shows: Code | Status | SectionStatus = Status.OK  # Some reply has this, so the condition has an effect.
     is_follower: bool = False
-    level: int | None = None
     # The two paths reject the read with this name for different reasons. Its clerk retries after either.
     rejected_read: str = ""
 
@@ -179,11 +176,7 @@ CONDITIONS = {
         lambda method, sample: LEADER_CALLS(method, sample) or sample.name == "a first attempt",
         is_follower=True,
     ),
-    "no TTLs": Condition(declines=writes_from_version(frames.TTL_VERSION), shows=Status.NOT_YET, level=0),
-    "inexact TTLs": Condition(declines=writes_from_version(frames.TTL_VERSION), level=2),
-    "no versions": Condition(
-        declines=writes_from_version(frames.KEY_VERSIONS_VERSION), shows=Status.NO_VERSIONS, level=5
-    ),
+    "below the floor": Condition(raise_the_floor, ALL_WRITES, Code.BUSY),
     "low space": Condition(set_replica_property("has_space", False), ALL_WRITES, Status.OUT_OF_SPACE),
     "full quorum": Condition(fill_the_quorum, ALL_WRITES, Status.OUT_OF_SPACE),
     "backlog": Condition(delay_writes, ALL_WRITES, Code.BUSY),
@@ -317,8 +310,7 @@ def run_cluster(condition: Condition, seed: int, call: Callable) -> Run:
         await world.close()
         return run
 
-    with nullcontext() if condition.level is None else older_release(condition.level):
-        return loop.run(scenario())
+    return loop.run(scenario())
 
 
 def compare_paths(condition: Condition, seed: int) -> None:

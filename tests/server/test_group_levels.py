@@ -1,83 +1,143 @@
-"""A new group begins at the newest feature level, and an existing one rises to it only on request."""
+"""A group rises to the floor by itself, begins at its cluster's level, and goes higher only on request."""
 
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from unittest import mock
 
 import pytest
 
-from shardkv.wire.calls import Code
-from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
+from shardkv.client.errors import ShardKVError
+from shardkv.server.feature_levels import CALLS_FROM_FLOOR
+from shardkv.server.group import GroupServer
+from shardkv.wire.calls import Code, parse_reply
+from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.status import ReplicaStatus
 from tests.helpers.cases import cases
 from tests.server.feature_levels import join_as_old_group, request_level, settled_levels, supporting
+from tests.shardctrler.older_controllers import founded_by_an_earlier_release
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
+in_empty_world = partial(in_world, groups=(), controllers=1, shards=1)
 
-@pytest.mark.costly
-@in_world(groups=(), controllers=1, shards=1)
-async def test_a_new_group_reaches_the_newest_level_although_its_first_leader_fails(world: World) -> None:
-    with supporting(0):  # No poll of the first leader succeeds.
+
+def members_supporting(levels):
+    """Make the replicas report the levels that this dict has for their ids, whenever they are asked."""
+    status = GroupServer.status
+
+    def patched_status(self, *args):
+        return status(self, *args) | ReplicaStatus(knows_level=levels.get(self.replica.id, LEVEL))
+
+    return mock.patch.object(GroupServer, "status", patched_status)
+
+
+def running_levels(world, gid=1):
+    return {process.group.machine.level for process in world.of(gid) if process.server}
+
+
+async def stop_old_group(world, level):
+    """Create group 1 at this level with one key, and stop all processes."""
+    with supporting(level):
         await world.join(1)
-        await world.settle()
-        first = await world.leader(1)
-        world.kill(first)
-        await asyncio.sleep(5)
-    await world.start(first)
-    assert await world.leader(1) is not first
-    assert await settled_levels(world) == {LEVEL}
-
-
-@in_world(groups=(), controllers=1, shards=1)
-async def test_a_new_group_reaches_the_newest_level_although_all_replicas_restart_first(world: World) -> None:
-    with supporting(0):  # No poll succeeds.
-        await world.join(1)
-        await world.settle()
-        await world.crash_all()
-    await world.start_all()
-    assert await settled_levels(world) == {LEVEL}
-
-
-@in_world(groups=(), controllers=1, replicas=2, shards=1)
-async def test_a_new_group_that_an_older_replica_has_held_at_a_lower_level_stays_there(world: World) -> None:
-    with supporting(5):
-        await world.join(1)
-        assert await settled_levels(world) == {5}
-    assert await settled_levels(world) == {5}
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("level", cases([4, 0, 2, 3], fast=2))
-def test_an_existing_group_stops_below_the_newest_level(level: int) -> None:
-    @in_world(groups=(), controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        await join_as_old_group(world, level)
-        await world.crash_all()  # The next leader has no state until it has replayed its log.
-        await world.start_all()
+        await world.clerk().put("old", "value")
         assert await settled_levels(world) == {level}
-        clerk = world.clerk()
-        await clerk.put("a", "1", ttl=100)
-        await (await clerk.snapshot()).close()
-        assert await settled_levels(world) == {AUTOMATIC_LEVEL}
-
-    scenario()
+    await world.crash_all()
 
 
-@pytest.mark.costly
-@pytest.mark.parametrize("same_number", [False, True])
-def test_replicas_on_new_disks_do_not_take_an_existing_group_for_a_new_one(same_number: bool) -> None:
-    @in_world(groups=(), controllers=1, shards=1)
+@in_empty_world()
+async def test_a_new_group_of_a_new_cluster_has_the_newest_level_before_it_serves(world: World) -> None:
+    await world.join(1)
+    await world.clerk().put("a", "1")
+    assert (await world.leader(1)).group.machine.level == LEVEL
+
+
+@in_empty_world()
+async def test_a_new_group_is_not_held_back_by_a_dead_member(world: World) -> None:
+    await world.start_group(1)
+    world.kill(world.of(1)[2])
+    await world.join(1)
+    await world.clerk().put("a", "1")
+    assert (await world.leader(1)).group.machine.level == LEVEL
+
+
+@in_empty_world()
+async def test_a_group_stays_at_the_floor_until_it_joins(world: World) -> None:
+    await world.start_group(1)
+    assert await settled_levels(world) == {FLOOR}
+    await world.join(1)
+    assert await settled_levels(world) == {LEVEL}
+
+
+@in_empty_world()
+async def test_a_new_group_with_a_member_of_the_previous_release_serves_at_the_floor(world: World) -> None:
+    with members_supporting({3: FLOOR}):
+        await world.join(1)
+        await world.clerk().put("a", "1")
+        assert await settled_levels(world) == {FLOOR}
+
+
+@founded_by_an_earlier_release()
+@in_world(groups=(1,), controllers=1, shards=2)
+async def test_a_new_group_or_disk_of_an_upgraded_cluster_stays_at_the_floor(world: World) -> None:
+    await world.join(2)
+    await world.replace_disk(world.of(1)[0], 60.0)
+    await world.settle()
+    assert await settled_levels(world) == running_levels(world, 2) == {FLOOR}
+
+
+@pytest.mark.parametrize("level", cases([4, 0, 12], fast=1))
+def test_an_old_group_rises_to_the_floor_although_a_member_is_dead(level: int) -> None:
+    @in_empty_world()
     async def scenario(world: World) -> None:
-        await join_as_old_group(world, 0)
-        for process in list(world.of(1)):
-            await world.replace_disk(process, 60.0, same_number)
-        assert await settled_levels(world) == {0}
+        await stop_old_group(world, level)
+        dead = world.of(1)[2]
+        for process in world.processes.values():
+            if process is not dead:
+                await world.start(process)
+        clerk = world.clerk()
+        await clerk.put("new", "value", ttl=0.5)
+        assert (await world.leader(1)).group.machine.level == FLOOR
+        assert await clerk.get("old") == b"value"
+        await world.start(dead)
+        assert await settled_levels(world) == {FLOOR}
 
     scenario()
 
 
-@in_world(groups=(), controllers=1, shards=1)
+@in_empty_world()
+async def test_an_older_member_blocks_all_changes_and_is_named(world: World) -> None:
+    await stop_old_group(world, 4)
+    obstacle = f"the replica at {world.of(1)[2].address} runs an older version"
+    with members_supporting({3: FLOOR - 1}):
+        await world.start_all()
+        assert await settled_levels(world) == {4}
+        leader, clerk = await world.leader(1), world.clerk(timeout=2.0)
+        applied = leader.group.machine.applied
+
+        assert await clerk.get("old") == b"value"
+        with pytest.raises(ShardKVError, match=obstacle):
+            await clerk.put("old", "changed")
+        for method in sorted(CALLS_FROM_FLOOR):
+            code, reason = parse_reply(await leader.group.handle(method, b""))
+            assert code is Code.BUSY and obstacle in reason.decode(), method
+        await world.split(1, b"m")
+        await asyncio.sleep(5)
+        assert leader.group.machine.applied == applied
+        status = await Console(world).type("status")
+        assert f"group 1 accepts no changes until its feature level rises: {obstacle}" in status.stdout
+
+        waiting = asyncio.create_task(world.clerk().put("old", "changed"))
+        await asyncio.sleep(1)
+    await waiting
+    await world.settle()
+    assert await settled_levels(world) == {FLOOR} and not leader.group.status().floor_obstacles
+
+
+@in_empty_world()
 async def test_an_operator_raises_the_level_once_all_replicas_run_and_support_it(world: World) -> None:
-    await join_as_old_group(world, AUTOMATIC_LEVEL)
+    await join_as_old_group(world, FLOOR)
     leader = await world.leader(1)
     follower = next(process for process in world.of(1) if process is not leader)
     await asyncio.sleep(1)
@@ -89,9 +149,9 @@ async def test_an_operator_raises_the_level_once_all_replicas_run_and_support_it
     code, reason = await request_level(leader)
     assert code is Code.BAD_REQUEST and f"{follower.address} does not reply" in reason
     await world.start(follower)
-    assert await settled_levels(world) == {AUTOMATIC_LEVEL}, "a rejected request has no later effect"
+    assert await settled_levels(world) == {FLOOR}, "a rejected request has no later effect"
 
-    assert await request_level(leader) == (Code.OK, str(AUTOMATIC_LEVEL))
+    assert await request_level(leader) == (Code.OK, str(FLOOR))
     assert await settled_levels(world) == {LEVEL}
     world.kill(follower)
     assert await request_level(leader) == await request_level(leader, 1) == (Code.OK, str(LEVEL))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from shardkv.server import watching
@@ -16,7 +14,6 @@ from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchCursor, WatchSegment, pack_poll, unpack_updates
-from shardkv.wire.upgrades import NO_VERSIONS_REASON
 from tests.server.one_replica import OneReplica
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
@@ -28,9 +25,9 @@ DEPARTED = Group(3, ("c:1",), 1)  # The callers of `history` read only the group
 OUTSIDE = b"b", b"c"
 
 
-async def ask(replica, config_num=0, levels=None):
+async def ask(replica, config_num=0):
     request = HistoryRequest(RETAINED, 0, config_num, [(1, 1)]).pack()
-    return parse_reply(await read_history(replica, replica.machine, request, levels, REPLICA.wall_ms))
+    return parse_reply(await read_history(replica, replica.machine, request, REPLICA.wall_ms))
 
 
 # ---- The history
@@ -42,21 +39,10 @@ async def test_a_group_lists_no_changes_before_it_knows_the_callers_retention_ru
     assert (await ask(OneReplica(), config_num))[0] is code
 
 
-@pytest.mark.parametrize(
-    ("goal", "obstacles", "code", "reason"),
-    [
-        (5, [], Code.BAD_REQUEST, NO_VERSIONS_REASON),
-        (6, [], Code.RETRY, "group 1 is new"),
-        (6, ["b:1 runs an older version"], Code.BAD_REQUEST, "level 6 yet: b:1 runs an older version"),
-    ],
-)
 @in_virtual_time
-async def test_a_group_without_versions_asks_for_a_retry_only_if_it_is_about_to_have_them(
-    goal, obstacles, code, reason
-):
-    levels = SimpleNamespace(goal=goal, last_obstacles=lambda level: obstacles)
-    found, text = await ask(OneReplica(level=0), levels=levels)
-    assert found is code and reason in text.decode()
+async def test_a_replica_without_versions_asks_for_a_retry():
+    code, text = await ask(OneReplica(level=0))
+    assert code is Code.RETRY and b"no versions yet" in text
 
 
 @in_virtual_time

@@ -18,7 +18,6 @@ from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, RestoreLock, State
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.features import Feature
 from tests.doubles import replica_double
 from tests.server.migration_sources import request_from
 from tests.server.scripted_migration import Target, changes, not_ready
@@ -83,18 +82,6 @@ def test_a_source_reports_the_restore_that_delays_a_migration():
     group.do(learn(LOST))
     reply = pull(group, level=group.machine.level)
     assert reply.restoring and not reply.ready
-
-
-@pytest.mark.parametrize("feature", ["a TTL", "fencing tokens"])
-def test_a_shard_is_sent_only_to_a_target_that_supports_its_features(feature):
-    group = Group(Feature.TTLS.level)
-    if feature == "a TTL":
-        group.put(b"a", 5000)
-    else:
-        group.do(commands.skip_tokens())
-    group.do(learn(LOST))
-    assert pull(group, level=Feature.TTLS.level - 1) == pb.PullReply(needs_level=Feature.TTLS.level)
-    assert pull(group, level=Feature.TTLS.level).ready
 
 
 def test_a_migration_has_a_target_until_the_source_releases_the_shard():

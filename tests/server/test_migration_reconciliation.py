@@ -15,11 +15,10 @@ from shardkv.raft.errors import Busy
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Change, Retention, Split
+from shardkv.shardctrler.shard_map import Change, Split
 from shardkv.state import commands, deduplication
 from shardkv.state.ownership import State
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import Feature
 from tests.doubles import controller_double
 from tests.server.scripted_migration import COMMIT_MS, PULL_MS, Target, changes, not_ready
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -248,15 +247,6 @@ async def test_a_claim_that_is_rejected_for_another_reason_records_nothing():
         leader.controllers.log.append(REJOINED)
         await asyncio.sleep(1.0)
         assert leader.controllers.claim.called and not leader.proposals
-
-
-@in_virtual_time
-async def test_a_change_that_retains_nothing_requests_no_upgrade():
-    async with Target(level=Feature.VERSIONS.level - 1) as leader:
-        leader.controllers.log.append(Change(2, retention=Retention((), 60, 1 << 20)))
-        await asyncio.sleep(1.0)
-        assert leader.machine.ownership.config_num == 2
-        assert not leader.levels.is_requested
 
 
 # ---- Session entries

@@ -89,15 +89,12 @@ def test_the_source_freezes_once_few_enough_changes_remain(spare_items, freezes)
     assert policy.should_freeze(descriptor, request_from(Cursor(JOURNAL)), machine.engine) == freezes
 
 
-@pytest.mark.parametrize("source_has_versions", [False, True])
-@pytest.mark.parametrize("target_has_versions", [False, True])
-def test_versions_are_sent_only_between_groups_that_both_have_them(source_has_versions, target_has_versions):
-    without, are_sent = Feature.VERSIONS.level - 1, source_has_versions and target_has_versions
-    machine = with_changes(level=without + source_has_versions)
-    request = request_from(Cursor(DATA), level=without + target_has_versions)
-    reply = source.pull(machine, request, DEFAULT_OPTIONS)
-    assert items_of(reply)[b"da"] == (machine.engine.get(b"da") if are_sent else b"old")
-    assert bool(reply.floors) == are_sent
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_versions_are_sent_if_the_source_has_them(has_versions):
+    machine = with_changes(level=Feature.VERSIONS.level - 1 + has_versions)
+    reply = source.pull(machine, request_from(Cursor(DATA)), DEFAULT_OPTIONS)
+    assert items_of(reply)[b"da"] == (machine.engine.get(b"da") if has_versions else b"old")
+    assert bool(reply.floors) == has_versions
 
 
 def test_a_value_that_looks_like_a_header_is_sent_unchanged_by_a_source_without_versions():
@@ -135,7 +132,7 @@ def test_a_pull_prefetches_only_its_page_unless_the_shard_may_freeze(freeze_item
 def test_the_deadlines_of_the_journals_items_are_prefetched_too():
     group = Source(level=Feature.TTLS.level)
     group.apply([write(1, frames.WITH_TTL, b"a", pack_with_ttl(5000, frames.PUT, b"new"))])
-    request = request_from(Cursor(JOURNAL), level=Feature.TTLS.level)
+    request = request_from(Cursor(JOURNAL))
     assert prefetched_for(group.machine, request, chunk_items=1, freeze_items=0) == [b"da", b"xa"]
 
 

@@ -13,7 +13,7 @@ from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.shardctrler.shard_map import Change, Retention
 from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, State
-from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.status import LEASE_SECONDS
 from tests.server.scripted_migration import (
     COMMIT_MS,
@@ -181,31 +181,14 @@ async def test_a_source_that_replies_without_a_chunk_may_lag_so_another_replica_
         await target.copy(not_ready(), seconds=0.1)
         assert bool(target.source.replica_changes) == is_reachable, "a failed call changes the replica itself"
         assert target.status()["reason"] == ("not_learned" if is_reachable else "unreachable")
-        assert not target.proposals and not target.levels.is_requested
-
-
-@pytest.mark.parametrize(
-    ("obstacles", "cause"), [([], "polling the replicas"), (["b:1 is down", "b:2 is old"], "down; b:2 is old")]
-)
-@in_virtual_time
-async def test_a_shard_that_needs_a_higher_level_requests_it_and_says_what_prevents_it(obstacles, cause):
-    async with Target(IMPATIENT, level=0) as target:
-        target.levels.obstacles = obstacles
-        await target.copy(not_ready(needs_level=1), seconds=0.1)
-        assert target.levels.is_requested and cause in target.status()["why"]
+        assert not target.proposals
 
 
 @in_virtual_time
-async def test_the_shard_of_a_lost_group_begins_empty_only_after_a_pending_upgrade():
-    """Below that level, its fencing tokens could repeat those of the lost group."""
+async def test_a_shard_that_needs_a_higher_level_says_so():
     async with Target(IMPATIENT) as target:
-        target.source.unreachable_shards, target.controllers.lost = {1}, {(ONE.gid, ONE.joined)}
-        target.levels.is_imminent = True
-        await target.copy()
-        assert target.descriptor().state is State.PULLING
-        target.levels.is_imminent = False
-        await asyncio.sleep(1.0)
-        assert target.descriptor().state is State.SERVING
+        await target.copy(not_ready(needs_level=LEVEL + 1), seconds=0.1)
+        assert f"needs feature level {LEVEL + 1}" in target.status()["why"]
 
 
 # ---- Pacing
@@ -377,36 +360,6 @@ async def test_a_shard_shows_no_progress_from_the_moment_when_it_is_served():
 # ---- Retention rules at a new group
 
 RULE, BELOW_VERSIONS = Retention((b"a/",), 60, 1 << 20), Feature.VERSIONS.level - 1
-
-
-@pytest.mark.parametrize(
-    ("rule", "level", "is_imminent"),
-    [
-        pytest.param(None, BELOW_VERSIONS, True, id="no rule"),
-        pytest.param(Retention(), BELOW_VERSIONS, True, id="a rule that retains nothing"),
-        pytest.param(RULE, Feature.VERSIONS.level, True, id="the level is reached"),
-        pytest.param(RULE, BELOW_VERSIONS, False, id="the level is held back"),
-    ],
-)
-@in_virtual_time
-async def test_a_configuration_is_learned_at_once_unless_waiting_would_save_its_rule(rule, level, is_imminent):
-    async with Target(level=level) as target:
-        target.levels.is_imminent = is_imminent
-        target.controllers.log.append(Change(2, retention=rule))
-        await asyncio.sleep(1.0)
-        assert target.machine.ownership.config_num == 2 and len(target.proposals) == 1
-
-
-@in_virtual_time
-async def test_a_rule_waits_for_an_imminent_upgrade_without_flooding_the_controllers():
-    async with Target(level=BELOW_VERSIONS) as target:
-        target.levels.is_imminent = True
-        target.controllers.log.append(Change(2, retention=RULE))
-        await asyncio.sleep(0.2)
-        assert not target.proposals and target.controllers.polls < 2 * 0.2 / DEFAULT_OPTIONS.backoff_seconds[0]
-        target.apply(commands.raise_level(Feature.VERSIONS.level))
-        await asyncio.sleep(1.0)
-        assert target.machine.change_log.is_on and len(target.proposals) == 1
 
 
 @in_virtual_time

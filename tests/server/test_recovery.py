@@ -23,7 +23,7 @@ from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.state import commands
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code
-from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
+from shardkv.wire.kv.features import FLOOR, LEVEL
 from tests.cluster.grpc_world import FrontEnd, RpcFailure, identity, service_at
 from tests.helpers.cases import cases
 from tests.mutants import recoveries
@@ -150,7 +150,7 @@ MISSED = {
 }
 
 
-@pytest.mark.parametrize("level", cases([LEVEL, AUTOMATIC_LEVEL], fast=1))
+@pytest.mark.parametrize("level", cases([LEVEL, FLOOR], fast=1))
 @pytest.mark.parametrize("name", cases(list(MISSED), fast=2))
 def test_each_key_has_its_newest_surviving_value(name, level):
     gids, missed, low, high, needs_operator = MISSED[name]
@@ -176,7 +176,7 @@ def test_each_key_has_its_newest_surviving_value(name, level):
 # ---- Copies in progress
 
 
-@pytest.mark.parametrize("level", cases([LEVEL, AUTOMATIC_LEVEL], fast=1))
+@pytest.mark.parametrize("level", cases([LEVEL, FLOOR], fast=1))
 @pytest.mark.parametrize("phase", cases(["data", "journal"], fast=1))
 @pytest.mark.parametrize("has_lost_move", cases([False, True], fast=1))
 def test_a_copy_from_before_the_recovery_starts_again(level, phase, has_lost_move):
@@ -690,7 +690,7 @@ async def test_an_interrupted_reassignment_is_reported_and_can_be_repeated(site)
     await site.assert_one_owner()
 
 
-@pytest.mark.parametrize("level", cases([AUTOMATIC_LEVEL, LEVEL], fast=1))
+@pytest.mark.parametrize("level", cases([FLOOR, LEVEL], fast=1))
 def test_a_group_that_is_recovered_from_before_a_reassignment_keeps_its_copy(level):
     async def scenario(site):
         survivors = [Survivor(site.world, 1) for _ in range(2)]
@@ -716,21 +716,6 @@ async def test_a_reassignment_raises_the_level_of_the_controllers_only_once_it_i
     assert controller.machine.level == PLACEMENT_LEVEL
     await site.admin("rebuild-map --data-is-lost --yes")
     assert controller.machine.level == REASSIGNMENT_LEVEL
-
-
-def test_no_shard_is_halted_if_a_group_cannot_raise_its_level():
-    async def scenario(site):
-        survivors = [Survivor(site.world, gid) for gid in (1, 3)]
-        await site.change("move 1 2", "move 1 3")
-        await site.recover(*survivors)
-        await asyncio.sleep(2)
-        assert "rules out a rollback" in await site.admin("rebuild-map")
-        with mock.patch.object(site.group(3)._upgrader, "find_obstacles", return_value=["one is older"]):
-            output = await site.admin("rebuild-map --yes", status=1)
-        assert "group 3 cannot prepare the reassignment" in output and "one is older" in output
-        assert not site.shard_at(1).halted_for and not site.shard_at(3).halted_for
-
-    simulate(scenario, AUTOMATIC_LEVEL)
 
 
 @simulated

@@ -83,17 +83,3 @@ async def test_a_group_that_has_joined_below_level_6_gets_the_rule_when_it_is_ra
     assert (change.previous, change.value) == (b"not retained", b"retained")
     with pytest.raises(ChangesLost, match="no longer has them"):
         await clerk.watch("a/", after=early, reset=False).next(60)
-
-
-@in_world(groups=(1,), controllers=1, shards=1)
-async def test_a_new_group_gets_the_rule_although_its_level_is_held_back_when_it_joins(world: World) -> None:
-    await retain(world, b"a/")
-    with supporting(0):
-        await world.join(2)
-        await world.move((await world.config()).lookup(b"a/").id, 2)
-        await asyncio.sleep(15)
-        assert not (await world.leader(2)).group.machine.has_versions
-    await asyncio.sleep(15)
-    await world.clerk().put("a/1", "retained")
-    await restart_without_buffers(world)
-    assert all(machine.change_log.size_bytes for machine in machines(world, 2))

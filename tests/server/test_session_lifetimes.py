@@ -37,7 +37,6 @@ def session_entry(used_ms):
 # ---- The dates in a chunk
 
 
-@pytest.mark.parametrize("source_level", [0, LEVEL])
 @pytest.mark.parametrize(
     ("used_ms", "target_ms", "expected_ms"),
     [
@@ -49,7 +48,7 @@ def session_entry(used_ms):
         (7000, 5000, 7000),
     ],
 )
-def test_a_session_entry_keeps_its_age_at_the_target(source_level, used_ms, target_ms, expected_ms):
+def test_a_session_entry_keeps_its_age_at_the_target(used_ms, target_ms, expected_ms):
     items = {
         b"dgone": None,
         layout.session_key(1, b"g" * 16): None,
@@ -58,7 +57,7 @@ def test_a_session_entry_keeps_its_age_at_the_target(source_level, used_ms, targ
         layout.participant_key(1, b"s" * 16, 1): b"participant",
     }
     reply = pb.PullReply(clock_ms=1000)
-    put_items(reply, items, source_level)
+    put_items(reply, items)
     chunk = Chunk.parse(ONE, pb.PullRequest(level=LEVEL), reply.SerializeToString(), 0.0)
     dated = items_of(with_target_dates(chunk, target_ms))
     assert dated == items | {SESSION: session_entry(expected_ms)}
@@ -68,7 +67,7 @@ def test_a_session_entry_keeps_its_age_at_the_target(source_level, used_ms, targ
 @pytest.mark.parametrize(("item", "target_ms"), [(b"dkey", 5000), (SESSION, 1000)])
 def test_a_chunk_that_needs_no_new_dates_is_not_packed_again(item, target_ms):
     reply = pb.PullReply(clock_ms=1000)
-    put_items(reply, {item: session_entry(900)}, LEVEL)
+    put_items(reply, {item: session_entry(900)})
     chunk = Chunk.parse(ONE, pb.PullRequest(level=LEVEL), reply.SerializeToString(), 0.0)
     assert with_target_dates(chunk, target_ms) is chunk.reply
 

@@ -22,6 +22,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import JOURNAL, Cursor
 from shardkv.state.values import value_in
 from shardkv.storage.memory import MemoryEngine, MemoryView
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import PUT, WRITE, pack_frame, pack_section
 from shardkv.wire.kv.transactions import Body, pack, pack_as_expected, pack_comparison
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, SLICE_MS
@@ -143,7 +144,7 @@ def test_the_event_loop_keeps_running(
 
 
 def journal_request(position: int) -> pb.PullRequest:
-    request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True)
+    request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=LEVEL)
     getattr(request, "from").CopyFrom(cursor_to_pb(Cursor(JOURNAL, b"", position)))
     return request
 

@@ -11,20 +11,19 @@ from unittest import mock
 import pytest
 
 from shardkv.backup.creation.create import Backup
-from shardkv.backup.manifest import FORMAT, FORMAT_WITH_VERSIONS, BackupError
+from shardkv.backup.manifest import FORMAT, FORMAT_WITH_VERSIONS
 from shardkv.backup.restoring.restore import Restore
 from shardkv.server.writes.admission import Admission
 from shardkv.state import commands
 from shardkv.state.values import HEADER, MARKER
-from shardkv.wire.kv import frames, transactions
+from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import FOR_READ, unpack_entry
-from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, WITH_TTL, Limits, Status
-from shardkv.wire.kv.transactions import Body
+from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, WITH_TTL, Limits
 from shardkv.wire.kv.ttl import pack_with_ttl
-from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
+from shardkv.wire.kv.versions import pack_if_version
 from tests.backup.in_memory import InMemory
 from tests.doubles import inline
-from tests.server.feature_levels import join_as_old_group, settled_levels, supporting
+from tests.server.feature_levels import supporting
 from tests.server.sample_frames import frame_of
 from tests.sim.world import World, in_world
 
@@ -55,32 +54,12 @@ async def raise_level(world: World) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("level", [2, 5])
-def test_below_level_6_only_the_conditions_of_a_frame_are_rejected(level: int) -> None:
-    absent = ((b"b", fingerprint_of_version(0)),)
-    transaction = transactions.pack(Body(absent, (), ((PUT, b"b", b"1"),)))
-    comparison = transactions.pack_comparison(transactions.NO_LOG_POSITION, transactions.pack(Body(absent)))
-    writes = (IF_VERSION, b"a", pack_if_version(0, PUT, b"1")), (frames.TRANSACT, b"b", transaction)
-
-    @in_world(groups=(), controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        await join_as_old_group(world, level)
-        reply = await send(world, frames.WRITE, *writes, (PUT, b"c", b"1"))
-        assert list(reply.statuses) == [Status.NO_VERSIONS, Status.NO_VERSIONS, Status.OK]
-        reply = await send(world, frames.READ, (frames.COMPARE, b"b", comparison))
-        assert list(reply.statuses) == [Status.NO_VERSIONS]
-        assert await settled_levels(world) == {level}
-        await raise_level(world)
-        assert list((await send(world, frames.WRITE, *writes)).statuses) == [Status.OK, Status.OK]
-
-    scenario()
-
-
-@pytest.mark.costly
 @mock.patch.object(asyncio, "to_thread", inline)
 @in_world(groups=(), controllers=1, shards=1)
-async def test_only_a_backup_with_versions_has_the_new_format_and_needs_level_6(world: World) -> None:
-    await join_as_old_group(world, 5)
+async def test_only_a_backup_with_versions_has_the_new_format(world: World) -> None:
+    with supporting(5):
+        await world.join(1)
+        await world.settle()
     clerk, store, imitation = world.clerk(), InMemory(), HEADER.pack(MARKER, 7) + b"new"
 
     async def back_up():
@@ -102,13 +81,6 @@ async def test_only_a_backup_with_versions_has_the_new_format_and_needs_level_6(
         work = Restore(store, Path(directory))
         ranges = await work.rebuild(manifest, None)
         assert list(work.pairs(ranges)) == pairs, "a put-back gets the values without their headers"
-        with supporting(5):
-            await world.join(2)
-            await asyncio.sleep(15)
-        with pytest.raises(BackupError, match=r"group 2: .*admin raise-level"):
-            await work.write(world.controller, world._dialer, ranges, "backup")
-        assert await clerk.get("a") is None, "no shard stays locked"
-        await (await world.leader(2)).raft.propose(commands.raise_level(6))
         size = sum(len(key + value) for key, value in pairs)
         assert await work.write(world.controller, world._dialer, ranges, "backup") == (2, size)
         work.close()

@@ -1,4 +1,4 @@
-"""The write path of one replica: large frames in flight, and conditions at a group without versions."""
+"""The write path of one replica: large frames in flight, and admission."""
 
 from __future__ import annotations
 
@@ -24,17 +24,15 @@ from shardkv.server.writes.large_writes import (
 )
 from shardkv.server.writes.path import WritePath
 from shardkv.server.writes.reservations import Waiters
-from shardkv.state import commands
 from shardkv.wire.kv import frames, transactions
-from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WITH_TTL, WRITE, Limits, Status
+from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WRITE, Limits, Status
 from shardkv.wire.kv.transactions import MAX_PARTS, Body
-from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
 from tests.doubles import cluster_time_double, replica_double
 from tests.server.one_replica import OneReplica, sections_in
 from tests.server.sample_frames import frame_of
 from tests.sim.environment.virtual_time import in_virtual_time
-from tests.sim.loop import world_time
 
 SESSION, OTHER_SESSION = b"s" * 16, b"o" * 16
 
@@ -120,9 +118,8 @@ async def test_sessions_whose_large_frames_have_ended_take_no_memory():
 class Server(OneReplica):
     """A commit takes a second."""
 
-    def __init__(self, level=6):
-        super().__init__(level=level)
-        self.upgrade_requests = 0
+    def __init__(self):
+        super().__init__()
         full_quorum, queues = (
             SimpleNamespace(blocks_commits=False),
             SimpleNamespace(queues={}, on_proposal=lambda frame: False),
@@ -133,7 +130,7 @@ class Server(OneReplica):
             self,
             self.machine,
             Limits(),
-            self,
+            SimpleNamespace(floor=FLOOR),
             full_quorum,
             waiters,
             queues,
@@ -142,9 +139,6 @@ class Server(OneReplica):
             gate=RecoveryGate(replica_double()),
             time=cluster_time_double(),
         )
-
-    def request(self):
-        self.upgrade_requests += 1
 
     async def propose(self, *arguments):
         await asyncio.sleep(1)
@@ -188,60 +182,10 @@ async def test_a_large_frame_that_a_follower_has_rejected_delays_no_recovery():
 # ---- Feature levels
 
 CONDITION = IF_VERSION, pack_if_version(0, PUT, b"v")
-EXPIRING = WITH_TTL, pack_with_ttl(5000, PUT, b"v")
-PLAIN_TRANSACTION = TRANSACT, transactions.pack(Body(writes=((PUT, b"k", b""),)))
 CONDITIONAL_TRANSACTION = (
     TRANSACT,
     transactions.pack(Body(((b"k", fingerprint_of_version(0)),), (), ((PUT, b"k", b""),))),
 )
-
-
-@pytest.mark.parametrize(
-    ("level", "operation", "status"),
-    [
-        (0, EXPIRING, Status.NOT_YET),
-        (0, CONDITION, Status.NOT_YET),
-        (1, EXPIRING, Status.OK),
-        (1, CONDITION, Status.NO_VERSIONS),
-        (5, PLAIN_TRANSACTION, Status.OK),
-        (5, CONDITIONAL_TRANSACTION, Status.NO_VERSIONS),
-        (6, CONDITION, Status.OK),
-    ],
-)
-@in_virtual_time
-async def test_a_new_kind_of_write_is_postponed_only_if_the_level_may_rise_by_itself(level, operation, status):
-    server = Server(level)
-    assert await server.status_of(*operation) == status
-    assert server.upgrade_requests == (level == 0)
-
-
-@in_virtual_time
-async def test_a_new_leader_whose_state_lags_does_not_reject_a_condition_for_good():
-    server = Server(level=5)
-
-    async def catch_up():
-        server.log(commands.raise_level(6))
-
-    server.read_barrier = catch_up
-    assert [await server.status_of(*CONDITION) for _ in range(2)] == [Status.NOT_YET, Status.OK]
-
-
-@in_virtual_time
-async def test_a_rejection_for_another_reason_waits_for_no_read_barrier():
-    server = Server()
-    server.has_space, server.read_barrier = False, partial(asyncio.sleep, 10)
-    assert await server.status_of(*CONDITION) == Status.OUT_OF_SPACE and world_time() == 0
-
-
-@in_virtual_time
-async def test_a_deposed_leader_does_not_reject_a_condition_for_good():
-    server = Server(level=5)
-
-    async def fail():
-        raise NotLeader
-
-    server.read_barrier = fail
-    assert await server.status_of(*CONDITION) == Status.NOT_YET
 
 
 @pytest.mark.parametrize(

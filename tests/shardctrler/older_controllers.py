@@ -1,38 +1,35 @@
-"""Makes controllers behave as if an earlier release had founded their cluster."""
+"""Makes controllers behave as if an earlier release had founded their cluster, or still ran on some of them."""
 
 from __future__ import annotations
 
 import contextlib
 from unittest import mock
 
-from shardkv.shardctrler import server
+from shardkv.shardctrler.machine import FLOOR, LEVEL
 from shardkv.shardctrler.server import ControllerServer
-
-UNMARKED = 1 << 63
-
-
-def founded_by_an_earlier_release():
-    """That release has left its new cluster at the automatic level."""
-    initialize = ControllerServer._initialize
-
-    async def without_founder_level(self):
-        self._initial_settings.ClearField("founder_level")
-        await initialize(self)
-
-    return mock.patch.object(ControllerServer, "_initialize", without_founder_level)
+from shardkv.wire.status import ReplicaStatus
 
 
 @contextlib.contextmanager
-def once_old(patched_status):
-    """Controllers that began with level 0, as an older version had it, and that `patched_status` describes."""
-    begin = server.ControllerServer.__init__
+def founded_by_an_earlier_release(level=FLOOR):
+    """The cluster's first entry is that of a release with this level. It then rises to the floor."""
+    initialize = ControllerServer._initialize
 
-    def old(self, *arguments, **options):
-        begin(self, *arguments, **options)
-        self._initial_settings.level = 0
+    async def as_earlier_release(self):
+        self._initial_settings.level = self._initial_settings.founder_level = level
+        await initialize(self)
 
-    with (
-        mock.patch.object(server.ControllerServer, "__init__", old),
-        mock.patch.object(server.ControllerServer, "status", patched_status),
-    ):
+    with mock.patch.object(ControllerServer, "_initialize", as_earlier_release):
+        yield
+
+
+@contextlib.contextmanager
+def controllers_supporting(levels):
+    """Make the controllers report the levels that this dict has for their ids, whenever they are asked."""
+    status = ControllerServer.status
+
+    def patched_status(self, *visibility):
+        return status(self, *visibility) | ReplicaStatus(knows_level=levels.get(self.replica.id, LEVEL))
+
+    with mock.patch.object(ControllerServer, "status", patched_status):
         yield

@@ -1,16 +1,16 @@
 """Tests the leader's checks of admin requests, without a cluster."""
 
 import asyncio
+from contextlib import nullcontext
 from unittest import mock
 
-import pytest
-
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.admin_requests import AdminRequests
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.locating.split_merge_gate import SplitMergeGate
-from shardkv.shardctrler.machine import MOVE_RATE_LEVEL, POLICY_LEVEL, ControllerMachine
+from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from tests.doubles import double_of, replica_double
@@ -20,19 +20,15 @@ from tests.sim.environment.virtual_time import in_virtual_time
 class Leader:
     """An `AdminRequests` whose proposals are only recorded."""
 
-    def __init__(self, preflight=lambda request: "", obstacles=()):
+    def __init__(self, preflight=lambda request: ""):
         self.proposals = []
         replica = replica_double(check_leader=lambda: None, now_ms=lambda: 0, propose=self._propose)
-        upgrader = double_of(
-            LevelUpgrader, assumed_level=0, poll=lambda: {"a:1": 0}, obstacles=lambda *_: obstacles
+        upgrader = double_of(LevelUpgrader, check_floor=lambda: None)
+        redistributor = double_of(Redistributor, add_placement=lambda request: None)
+        host = double_of(ControllerHost, preflight=preflight, keeping_connected=nullcontext)
+        gate = double_of(
+            SplitMergeGate, propose=lambda request, timeout: self._propose(request.SerializeToString())
         )
-        redistributor = double_of(
-            Redistributor,
-            add_placement=lambda request: None,
-            propose=lambda request, _: self._propose(request.SerializeToString()),
-        )
-        host = double_of(ControllerHost, preflight=preflight)
-        gate = double_of(SplitMergeGate, propose=mock.Mock())
         self.requests = AdminRequests(
             replica, ControllerMachine(None), host, upgrader, gate, redistributor, None
         )
@@ -67,25 +63,8 @@ async def test_a_request_that_fails_a_check_is_not_proposed():
 
 
 @in_virtual_time
-async def test_removing_a_limit_that_was_never_set_does_not_raise_the_level():
+async def test_no_request_raises_the_level_that_it_needs():
     leader = Leader()
-    reply = await leader.execute(set_move_rate={"bytes_per_second": 0})
-    assert not reply.refusal and not leader.proposals
-
-
-@pytest.mark.parametrize(("bytes_per_second", "levels"), [(1, []), (100 << 20, [MOVE_RATE_LEVEL, 0])])
-@in_virtual_time
-async def test_only_a_valid_limit_raises_the_level_before_it_is_proposed(bytes_per_second, levels):
-    leader = Leader()
-    reply = await leader.execute(set_move_rate={"bytes_per_second": bytes_per_second})
-    assert [proposal.level for proposal in leader.proposals] == levels
-    assert bool(reply.refusal) == (not levels)
-
-
-@in_virtual_time
-async def test_a_feature_raises_the_level_only_if_all_controllers_support_it():
-    upgraded, mixed = Leader(), Leader(obstacles=["a:1 is older"])
-    await upgraded.requests.require_level(POLICY_LEVEL, "a feature")
-    with pytest.raises(AdminRejection, match="a:1 is older"):
-        await mixed.requests.require_level(POLICY_LEVEL, "a feature")
-    assert (upgraded.proposals, mixed.proposals) == ([pb.AdminRequest(level=POLICY_LEVEL)], [])
+    with mock.patch.object(Accounts, "with_enabled_users"):
+        reply = await leader.execute(enable_users={"names": ["ada"]})
+    assert "run `shardkv admin raise-level`" in reply.message and not leader.proposals

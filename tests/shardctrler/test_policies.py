@@ -124,11 +124,8 @@ async def test_an_invalid_rule_and_a_repeated_revocation_are_not_logged(world: W
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("policy", "check"), [(retain, "allow_retention"), (revoke, "allow_revocations")])
-def test_a_rebuilt_map_keeps_a_policy_and_waits_until_the_controllers_support_it(policy, check):
-    async def too_old():
-        raise AdminRejection(RejectionCode.BAD_REQUEST, "a controller is too old")
-
+@pytest.mark.parametrize("policy", [retain, revoke])
+def test_a_rebuilt_map_keeps_a_policy(policy):
     @in_world(groups=(1,), controllers=1, replicas=1)
     async def scenario(world: World) -> None:
         await world.controller.admin(policy(), 60.0)
@@ -138,13 +135,8 @@ def test_a_rebuilt_map_keeps_a_policy_and_waits_until_the_controllers_support_it
         await asyncio.sleep(2)
         await world.lose_group(CONTROLLER)
         server = (await world.leader(CONTROLLER)).controller
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(server.foreign_groups, check, too_old)
-            shown = {}
-            while "plan" not in shown:  # The group must first call the new controller.
-                await asyncio.sleep(1)
-                shown = await world.controller.rebuild((), False, "", 10.0)
-            assert "too old" in (await world.controller.rebuild((), False, shown["plan"], 10.0))["refused"]
+        while "plan" not in await world.controller.rebuild((), False, "", 10.0):
+            await asyncio.sleep(1)  # The group must first call the new controller.
         await rebuild_map(world)
         assert server.machine.level >= POLICY_LEVEL
         assert (await world.config()).retention == (RULE if policy is retain else None)

@@ -19,10 +19,8 @@ from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.codec import change_to_pb
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.shard_map import Change, Move, VoidedChain
 from shardkv.state.ownership import ShardDescriptor, State
-from shardkv.wire.kv.features import Feature
 from tests.helpers.cases import cases
 from tests.mutants.recoveries import a_loss_ignores_silent_departed_groups
 from tests.server.migrations import freeze, state_at
@@ -30,7 +28,6 @@ from tests.server.retained_changes import listed, passed_time, retain
 from tests.sim.environment.network import SimDialer
 from tests.sim.faults.lost_data import give_up
 from tests.sim.loop import world_time
-from tests.sim.nodes.machine import older_release
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
@@ -69,9 +66,8 @@ async def lose_group_3(world: World) -> None:
     await assert_available(world)
 
 
-@pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])
 @pytest.mark.parametrize("command", ["move", "leave", "join", "rebalance"])
-def test_a_redirected_shard_arrives_although_its_first_target_is_down(command: str, level: int) -> None:
+def test_a_redirected_shard_arrives_although_its_first_target_is_down(command: str) -> None:
     @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
     async def scenario(world: World) -> None:
         machine = world.of(0)[0].controller.machine
@@ -83,16 +79,15 @@ def test_a_redirected_shard_arrives_although_its_first_target_is_down(command: s
         if command == "rebalance":
             await world.move(2, 3)
         use_preflight(world)
-        with mock.patch.object(machine, "level", level), mock.patch.object(machine, "_upgrade_level"):
-            match command:
-                case "move":
-                    await world.move(4, 2)
-                case "leave":
-                    await world.leave(3)
-                case "join":
-                    await world.join(4)
-                case "rebalance":
-                    await world.controller.admin(pb.AdminRequest(rebalance={}), 60)
+        match command:
+            case "move":
+                await world.move(4, 2)
+            case "leave":
+                await world.leave(3)
+            case "join":
+                await world.join(4)
+            case "rebalance":
+                await world.controller.admin(pb.AdminRequest(rebalance={}), 60)
         await asyncio.sleep(3)
         owner = machine.config.by_id[4].gid
         assert owner != 3 and state_at(world, owner, 4) == {State.SERVING}
@@ -269,43 +264,6 @@ def test_a_loss_that_an_earlier_release_has_logged_keeps_its_effect(owners: tupl
         assert [gid for gid in (1, 2, 4) if State.SERVING in state_at(world, gid, 1)] == [1]
 
     scenario()
-
-
-async def stall_in_upgraded_cluster(world: World) -> None:
-    """As `stall`, but the groups and the controllers have the levels of version 0.11. Group 3 is lost."""
-    with older_release(Feature.VOIDED_CHAINS.level):
-        await world.join(1, 2, 3)
-        await world.settle()
-        await world.wait_for_levels()
-    controller = world.of(0)[0].controller
-    controller.machine.level, controller._is_founder = PLACEMENT_LEVEL, False
-    await world.clerk().put(KEY, b"0")
-    world.wipe_group(3)
-    await world.move((await world.config()).lookup(KEY).id, 3)
-    await asyncio.sleep(1)
-
-
-def levels(world: World) -> list[int]:
-    groups = [each.group.machine.level for gid in (1, 2) for each in world.of(gid) if each.server]
-    return [world.of(0)[0].controller.machine.level, *groups]
-
-
-@in_world(groups=(), controllers=1, shards=3)
-async def test_a_dead_replica_that_holds_a_level_back_can_be_removed_while_a_group_is_lost(
-    world: World,
-) -> None:
-    await stall_in_upgraded_cluster(world)
-    await world.move((await world.config()).lookup(KEY).id, 2)  # Only a reassignment ends this chain.
-    dead = world.of(1)[2]
-    await world.crash(dead)
-    await asyncio.sleep(3)
-    leave = ("admin", "leave", "3", "--data-is-lost", "--yes")
-    assert f"{dead.address} does not reply: start or replace it" in (await Console(world).type(*leave)).output
-    await assert_available(world)
-    for command in (("admin", "member", "remove", "1", "3"), leave):
-        done = await Console(world).type(*command)
-        assert not done.exit_code, done.output
-    await assert_available(world)
 
 
 @four_groups

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from random import Random
-from unittest import mock
 
 import pytest
 
@@ -13,20 +12,9 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.even_shares import plan, plan_by_load
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL, ControllerMachine
 from shardkv.shardctrler.shard_map import Config, Group
 from tests.sim.nodes.node_world import NodeWorld, with_nodes
 from tests.sim.world import World, in_world
-
-BOTH_LEVELS = pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])
-
-
-def at_level(level: int):
-    """New controllers rise no higher than this level."""
-    upgrade = ControllerMachine._upgrade_level
-    return mock.patch.object(
-        ControllerMachine, "_upgrade_level", lambda self, to: upgrade(self, min(to, level))
-    )
 
 
 def group_loads(owners, loads) -> Counter:
@@ -115,8 +103,7 @@ def test_an_outdated_placement_leaves_no_shard_at_a_leaving_group() -> None:
 
 
 @pytest.mark.costly
-@BOTH_LEVELS
-def test_a_join_does_not_gather_the_busy_shards(level: int) -> None:
+def test_a_join_does_not_gather_the_busy_shards() -> None:
     @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=12, auto="dry-run")
     async def scenario(world: World) -> None:
         machine = world.of(0)[0].controller.machine
@@ -126,11 +113,9 @@ def test_a_join_does_not_gather_the_busy_shards(level: int) -> None:
         owners = await owners_in(world)
         assert [owners[shard] for shard in (4, 8, 12)] == [1, 2, 3]
         assert set(Counter(owners.values()).values()) == {3} and not machine.auto.pinned
-        assert machine.config.num == num + (level < PLACEMENT_LEVEL)
-        assert machine.level == level
+        assert machine.config.num == num
 
-    with at_level(level):
-        scenario()
+    scenario()
 
 
 @pytest.mark.costly
@@ -143,9 +128,8 @@ async def test_a_leave_divides_the_load_of_its_group(world: World) -> None:
 
 
 @pytest.mark.costly
-@BOTH_LEVELS
 @pytest.mark.parametrize("is_uneven", [False, True])
-def test_a_join_undoes_an_unfinished_leave(level: int, is_uneven: bool) -> None:
+def test_a_join_undoes_an_unfinished_leave(is_uneven: bool) -> None:
     @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=6, compact_bytes=64 << 20)
     async def scenario(world: World) -> None:
         if is_uneven:  # The leave then also moves a shard from group 2 to group 3.
@@ -160,8 +144,7 @@ def test_a_join_undoes_an_unfinished_leave(level: int, is_uneven: bool) -> None:
         assert await owners_in(world) == before
         await world.settle()
 
-    with at_level(level):
-        scenario()
+    scenario()
 
 
 @pytest.mark.costly
@@ -184,23 +167,20 @@ async def test_a_join_after_a_finished_leave_gives_even_shares(world: World) -> 
     assert (await world.config()).counts() == {1: 2, 2: 2}
 
 
-@BOTH_LEVELS
-def test_only_the_leader_chooses_a_placement_and_only_at_its_level(level: int) -> None:
+def test_only_the_leader_chooses_a_placement() -> None:
     @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
     async def scenario(world: World) -> None:
         request = pb.AdminRequest(rebalance={}, placement={"shards": [1], "gids": [2]})
         machine = world.of(0)[0].controller.machine
-        assert (machine.plan_change(request) is not None) == (level == PLACEMENT_LEVEL)
+        assert machine.plan_change(request) is not None
         await world.controller.admin(request, 60)
         assert await owners_in(world) == {1: 1, 2: 2}
 
-    with at_level(level):
-        scenario()
+    scenario()
 
 
 @pytest.mark.costly
-@BOTH_LEVELS
-def test_a_group_that_the_nodes_create_does_not_gather_the_busy_shards(level: int) -> None:
+def test_a_group_that_the_nodes_create_does_not_gather_the_busy_shards() -> None:
     @with_nodes(slots=(2, 2, 2), shards=6, auto="on")
     async def scenario(world: NodeWorld) -> None:
         await world.set_auto("dry-run")
@@ -214,5 +194,4 @@ def test_a_group_that_the_nodes_create_does_not_gather_the_busy_shards(level: in
         owners = await owners_in(world)
         assert 3 in owners.values() and all(owners[shard] == before[shard] for shard in (1, 3, 6))
 
-    with at_level(level):
-        scenario()
+    scenario()

@@ -15,16 +15,14 @@ from shardkv.raft.errors import NotLeader
 from shardkv.server.reports.load_reports import OPTIONS as REPORT_OPTIONS
 from shardkv.server.reports.load_reports import LatencyMonitor
 from shardkv.server.writes.backpressure import Outcome, WriteBacklog
-from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import operation_to_pb
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
 from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
-from shardkv.shardctrler.balance.state import DRY_RUN, ON, BalancerState, OperationRecord
+from shardkv.shardctrler.balance.state import ON, BalancerState, OperationRecord
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.kv.frames import PUT, WRITE
 from tests.server.sample_frames import frame as written
-from tests.shardctrler.load_reports import MB, balancer_of
-from tests.sim import loop
+from tests.shardctrler.load_reports import MB
 from tests.sim.models.balance_model import START_MS
 from tests.sim.processes import Process
 from tests.sim.world import World, in_world
@@ -121,45 +119,6 @@ def test_a_group_of_an_older_version_does_not_make_the_others_look_late() -> Non
     config = groups()
     windows = {gid: reports(config, gid, [0.002] * 32, late=0.0 if gid < 3 else 0.2) for gid in (1, 2, 3)}
     assert decide(ClusterStatistics(START_MS, config, BalancerState(ON), windows)).operation is None
-
-
-def test_no_slow_group_is_drained_before_all_controllers_can_record_the_reason() -> None:
-    """Below feature level 2, the group would be refilled because it looks idle, and its shards would keep
-    moving.
-    """
-    config = groups()
-    statistics = statistics_of(config, reports(config, 3, [0.5] * 32))
-    verdict = decide(replace(statistics, records_drains=False))
-    assert verdict.operation is None and "group 3 has been much slower" in verdict.notes[0]
-
-
-def test_the_controller_leader_checks_the_feature_level_of_the_state() -> None:
-    async def would(level: int) -> bool:
-        config = groups()
-        balancer, leader, machine = balancer_of(config, DRY_RUN)
-        machine.level = level
-        for number in range(1, 34):
-            await asyncio.sleep(1.0)
-            leader.at_ms += 1000
-            for gid in config.groups:
-                took = 500_000 if gid == 3 else 2000
-                report = pb.LoadReport(
-                    gid=gid,
-                    num=2,
-                    window_ms=1000,
-                    settled=True,
-                    number=number,
-                    write_us=took,
-                    steady_ms=60 * MINUTE,
-                )
-                report.shards.add(shard=gid, work=30, size=MB)
-                balancer.report(report)
-        return "group 3 is slow" in str(balancer.status().would)
-
-    async def main() -> None:
-        assert [await would(level) for level in (1, 2)] == [False, True]
-
-    loop.run(main(), 100.0)
 
 
 def test_no_shard_moves_where_all_groups_are_slow_or_nothing_is_known_of_the_others() -> None:

@@ -31,7 +31,7 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, State
-from shardkv.wire.kv.features import AUTOMATIC_LEVEL
+from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.in_memory import InMemory
 from tests.check.linearizability import Operation
@@ -113,7 +113,7 @@ class Scenario:
     async def _found_cluster(self) -> None:
         world, rng = self.world, self.rng
         await world.start_all()
-        with older_release(AUTOMATIC_LEVEL) if rng.random() < 0.3 else nullcontext():
+        with older_release(FLOOR) if rng.random() < 0.3 else nullcontext():
             await world.join(*GROUPS)
             await world.settle()
             await world.wait_for_levels()

@@ -24,5 +24,5 @@ def restarted_after(*steps):
 def history(machine, span=RETAINED, since_ms=0, **position):
     request = HistoryRequest(span, since_ms, 0, [(1, 1), (2, 1)], **position).pack()
     return HistoryPage.unpack(
-        parse_reply(asyncio.run(read_history(REPLICA, machine, request, None, REPLICA.wall_ms)))[1]
+        parse_reply(asyncio.run(read_history(REPLICA, machine, request, REPLICA.wall_ms)))[1]
     )

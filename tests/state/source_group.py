@@ -11,6 +11,7 @@ from shardkv.state.codec import cursor_to_pb
 from shardkv.state.ownership import Cursor, State
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.features import LEVEL
 from tests.sim.environment.disk import SimDisk
 from tests.state.moving_group import SMALL_CHUNKS
 from tests.state.one_machine import CREATED, LOST, entry, learn, member, write
@@ -38,6 +39,6 @@ class Source:
         return list(journal.since(self.machine.engine, 1, 0))
 
     def pull(self, cursor: Cursor) -> pb.PullReply:
-        request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=self.machine.level)
+        request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=LEVEL)
         getattr(request, "from").CopyFrom(cursor_to_pb(cursor))
         return source.pull(self.machine, request, SMALL_CHUNKS)

@@ -9,7 +9,6 @@ from shardkv.state import commands, layout
 from shardkv.state.codec import items_of, put_items
 from shardkv.state.digests import ShardRange, shard_ranges_of
 from shardkv.state.ownership import ShardDescriptor, State
-from shardkv.wire.kv.features import Feature
 
 
 @pytest.mark.parametrize(
@@ -26,14 +25,10 @@ def test_the_timers_of_held_keys_sort_before_all_others() -> None:
     assert layout.timer_key(9000, b"z", is_held=True) < layout.timer_key(1000, b"a", is_held=False)
 
 
-@pytest.mark.parametrize(
-    ("level", "is_packed"), [(Feature.PACKED_PAGES.level - 1, False), (Feature.PACKED_PAGES.level, True)]
-)
-def test_items_are_sent_as_a_page_only_to_a_target_that_can_read_one(level, is_packed) -> None:
+def test_items_keep_their_order_in_a_chunk() -> None:
     items = {b"da": None, b"db": b"", b"dc": b"1"}
     reply = pb.PullReply()
-    order = put_items(reply, items, level)
-    assert bool(reply.page) == is_packed
+    order = put_items(reply, items)
     assert items_of(reply) == items
     assert list(items_of(reply)) == order
 

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
-from typing import Any
-from unittest import mock
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.manifest import BackupError
 from shardkv.client.requests import check_ttl
 from shardkv.raft.membership.reconfigure import transfer_leadership
-from shardkv.server.group import GroupServer
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.ttls import remaining_ttls
@@ -24,7 +20,7 @@ from shardkv.state.expiry import MAX_TICK_MS
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import Participant
 from shardkv.storage.memory import MemoryEngine
-from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL, Feature
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import (
     EXPIRE,
     HOLD,
@@ -46,8 +42,6 @@ from shardkv.wire.kv.transactions import (
     pack_comparison,
 )
 from shardkv.wire.kv.ttl import pack_hold, pack_ttl, pack_with_ttl
-from shardkv.wire.status import ReplicaStatus
-from tests.backup.restoring import KEYS, restore
 from tests.helpers.cases import cases
 from tests.sim import lateness, loop
 from tests.sim.environment.disk import SimDisk
@@ -233,83 +227,22 @@ def test_rounding_up_accepts_any_bytes_and_changes_nothing_but_short_ttls() -> N
         assert (rounded != argument) == has_short_ttl(kind, argument)
 
 
-@pytest.mark.parametrize(("target_level", "left_ms", "prepared_ms"), [(2, 1000, 1000), (LEVEL, 71, 50)])
-def test_ttls_migrate_exactly_or_are_rounded_up_for_an_older_group(
-    target_level: int, left_ms: int, prepared_ms: int
-) -> None:
+def test_ttls_migrate_exactly() -> None:
     group = TimedGroup()
     group.machine.set_uncounted_time_source(lambda: 30.0)
     group.put(b"b", 100)
     group.write(HOLD, b"c", pack_hold(2000, 0, b"me"))
     assert votes_yes(group, 1, Body(writes=((WITH_TTL, b"a", pack_with_ttl(50, PUT, b"1")),)))
     group.do(learn(LOST))
-    request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=target_level)
+    request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=LEVEL)
     reply = source.pull(group.machine, request, MigrationOptions())
     items = items_of(reply)
     left = dict(zip(items, reply.left_ms, strict=True))
-    assert (left[b"db"], left[b"dc"]) == (left_ms, 3000)
+    assert (left[b"db"], left[b"dc"]) == (71, 3000)
     stored = items[layout.participant_key(1, b"t" * 16, 1)]
-    assert stored is not None and Participant.decode(b"t" * 16, 1, stored).ttls_ms == {b"a": prepared_ms}
-    later = dict(zip(items, remaining_ttls(reply, group.machine.expiry, 0.05), strict=True))
-    assert later == left | {b"db": left_ms - 50}, "the target deducts its wait, except from locks"
-
-
-def running_0_3(old: set[str]) -> Any:
-    """Make these replicas report feature level 2 as their highest."""
-    status = GroupServer.status
-
-    def reported(self: GroupServer, *rest: Any) -> ReplicaStatus:
-        address = self.replica.core.membership.addresses[self.replica.core.id]
-        return status(self, *rest) | (ReplicaStatus(knows_level=2) if address in old else ReplicaStatus())
-
-    return mock.patch.object(GroupServer, "status", reported)
-
-
-@pytest.mark.costly
-def test_a_group_rounds_up_until_its_last_replica_is_upgraded_and_then_raises_its_level() -> None:
-    old = {"g1-3:1"}
-
-    @in_world(groups=(1,), controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        await clerk.put("a", "1", ttl=0.1)
-        assert await clerk.atomic().put("b", "1", ttl=0.1).commit()
-        assert [await clerk.ttl("a"), await clerk.ttl("b")] == [1.0, 1.0]
-        await clerk.put("long", "1", ttl=30)
-        ends = loop.world_time() + 30
-        for process in world.of(1):
-            assert process.group.machine.level == Feature.PACKED_PAGES.level
-            await world.restart(process)  # The next level has not been requested since.
-        old.clear()
-        await asyncio.sleep(10)
-        assert {process.group.machine.level for process in world.of(1)} == {AUTOMATIC_LEVEL}
-        await lateness.Lateness(world, Random(1)).measure(callers=3, keys=2)
-        await asyncio.sleep(ends - loop.world_time() - 0.1)
-        assert await clerk.get("long") == b"1"
-        await asyncio.sleep(10)
-        assert await clerk.get("long") is None
-
-    with running_0_3(old):
-        scenario()
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("rounds_up", [True, False])
-def test_a_restore_into_a_group_below_level_3_needs_ttls_of_one_second(rounds_up: bool) -> None:
-    """Replicas of 0.3 reject a chunk with a shorter TTL, so newer ones must reject it too."""
-
-    @in_world(groups=(1,), controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        assert {process.group.machine.level for process in world.of(1)} <= {0, 2}
-        if rounds_up:
-            await restore(world, left={KEYS[0]: 1})
-            assert await world.clerk().get(KEYS[0]) is not None
-        else:
-            with mock.patch("shardkv.backup.restoring.restore.COARSE_MIN_MS", 1), pytest.raises(BackupError):
-                await restore(world, left={KEYS[0]: 1})
-
-    with running_0_3({"g1-3:1"}):
-        scenario()
+    assert stored is not None and Participant.decode(b"t" * 16, 1, stored).ttls_ms == {b"a": 50}
+    later = dict(zip(items, remaining_ttls(reply, 0.05), strict=True))
+    assert later == left | {b"db": 21}, "the target deducts its wait, except from locks"
 
 
 # ---- The leader

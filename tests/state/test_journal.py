@@ -21,7 +21,7 @@ from shardkv.state.machine import JOINS, ShardMachine
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, State
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import pack_range
 from shardkv.wire.kv.transactions import (
     Body,
@@ -58,7 +58,7 @@ def test_a_source_closes_only_when_the_remaining_changes_are_also_small() -> Non
     machine, closing, cursor = source_group.machine, FreezePolicy(options), Cursor(JOURNAL)
     descriptor = machine.ownership.descriptors[1]
     while True:
-        request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True)
+        request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=LEVEL)
         getattr(request, "from").CopyFrom(cursor_to_pb(cursor))
         if closing.should_freeze(descriptor, request, machine.engine):
             break
@@ -128,7 +128,7 @@ def test_a_hot_key_neither_keeps_a_shard_from_closing_nor_a_request_busy(
         [write(n, frames.PUT, b"hot", bytes(SMALL_CHUNKS.freeze_at_once_bytes // 2)) for n in range(1, 100)]
     )
     request, options = (
-        pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True),
+        pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=LEVEL),
         MigrationOptions(chunk_items=3),
     )
     getattr(request, "from").CopyFrom(cursor_to_pb(Cursor(JOURNAL)))
@@ -221,7 +221,7 @@ def test_a_lagging_replica_does_not_move_a_copy_backwards() -> None:
     source_group.apply([write(1, frames.PUT, b"a", b"1")])
     ahead = Cursor(JOURNAL, b"", 1000)
     reply = source_group.pull(ahead)
-    assert cursor_from_pb(reply.next) == ahead and not reply.items and not reply.final
+    assert cursor_from_pb(reply.next) == ahead and not items_of(reply) and not reply.final
 
 
 def test_a_source_serves_only_the_attempt_that_may_be_installed() -> None:
@@ -231,16 +231,20 @@ def test_a_source_serves_only_the_attempt_that_may_be_installed() -> None:
     source_group = Source(3)
 
     def ask(attempt: int = 0, joined: int = 1, can_finish: bool = True) -> pb.PullReply:
-        request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=joined, attempt=attempt, can_finish=can_finish)
+        request = pb.PullRequest(
+            shard=1, epoch=2, gid=1, joined=joined, attempt=attempt, can_finish=can_finish, level=LEVEL
+        )
         return source.pull(source_group.machine, request, SMALL_CHUNKS)
 
-    assert ask().ready and ask().items and ask(attempt=1).items
-    assert ask(can_finish=False).ready and not ask(can_finish=False).items, "the target has no space for them"
+    assert ask().ready and items_of(ask()) and items_of(ask(attempt=1))
+    assert ask(can_finish=False).ready and not items_of(ask(can_finish=False)), (
+        "the target has no space for them"
+    )
     assert not ask(joined=9).ready, "this replica does not know that group yet"
     source_group.apply([commands.freeze(1, 2, 0)])
-    assert ask().items and not ask(attempt=1).ready
+    assert items_of(ask()) and not ask(attempt=1).ready
     source_group.apply([commands.thaw(1, 2, 1)])
-    assert ask(attempt=1).items and not ask().ready
+    assert items_of(ask(attempt=1)) and not ask().ready
 
 
 @levels
@@ -357,18 +361,18 @@ class Migration:
 
     def ask(self, source_group: Source) -> None:
         descriptor = self.target.ownership.descriptors[1]
-        level = self.target.level
         request = pb.PullRequest(
-            shard=1, epoch=2, gid=1, joined=1, can_finish=True, attempt=descriptor.attempt, level=level
+            shard=1, epoch=2, gid=1, joined=1, can_finish=True, attempt=descriptor.attempt, level=LEVEL
         )
         getattr(request, "from").CopyFrom(cursor_to_pb(descriptor.cursor))
         reply = source.pull(source_group.machine, request, SMALL_CHUNKS)
         if reply.ready:
-            assert level >= Feature.PACKED_PAGES.level or not reply.page + b"".join(reply.gone), (
-                "an older replica drops them"
-            )
-            chunk = pb.Install(shard=1, epoch=2, attempt=descriptor.attempt, next=reply.next, items=reply.items)
-            chunk.page, chunk.gone[:] = reply.page, reply.gone
+            chunk = pb.Install(shard=1, epoch=2, attempt=descriptor.attempt, next=reply.next)
+            if self.target.level >= Feature.PACKED_PAGES.level:
+                chunk.page, chunk.gone[:] = reply.page, reply.gone
+            else:  # The logs of older releases have single items.
+                for key, value in items_of(reply).items():
+                    chunk.items.add(key=key, value=value or b"", absent=value is None)
             getattr(chunk, "from").CopyFrom(getattr(request, "from"))
             chunk.final, chunk.clock_ms = reply.final, reply.clock_ms
             chunk.left_ms.extend(reply.left_ms)

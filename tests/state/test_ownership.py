@@ -181,7 +181,7 @@ def test_an_interrupted_copy_resumes_before_the_source_closes() -> None:
     closing, descriptor, position = FreezePolicy(options), ShardDescriptor(1, State.LENDING, epoch=5), 0
 
     def asks() -> bool:
-        request = pb.PullRequest(shard=1, epoch=5, gid=2, joined=1, can_finish=True)
+        request = pb.PullRequest(shard=1, epoch=5, gid=2, joined=1, can_finish=True, level=LEVEL)
         getattr(request, "from").CopyFrom(cursor_to_pb(Cursor(JOURNAL, b"", position)))
         return closing.should_freeze(descriptor, request, EMPTY)
 

@@ -20,7 +20,6 @@ from shardkv.storage.rocks import RocksEngine
 from tests.backup.restoring import NEW, everything, interrupted_restore, restore
 from tests.doubles.dialling import Scripted
 from tests.helpers.live_files import copy_open_database
-from tests.server.feature_levels import join_as_old_group
 from tests.sim.world import in_world
 from tests.state.ingested_tables import accept_tables
 from tests.state.one_machine import CREATED, entry, learn, member
@@ -161,17 +160,5 @@ def test_a_corrupt_table_is_not_logged(monkeypatch, fault):
         assert not ingested
         assert await cluster_writer.abort(world.controller, world._dialer) == 1
         assert await everything(world) == {}
-
-    scenario()
-
-
-@pytest.mark.usefixtures("small_tables")
-def test_a_group_at_level_4_gets_pages():
-    @in_world(groups=(), controllers=1, replicas=1, shards=1)
-    async def scenario(world):
-        await join_as_old_group(world, 4)
-        ingested = accept_tables(world)
-        await restore(world)
-        assert await everything(world) == dict(NEW) and not ingested
 
     scenario()

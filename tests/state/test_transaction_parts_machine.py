@@ -10,12 +10,13 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.server.migration import source
 from shardkv.shardctrler.shard_map import Change, Merge, Split
 from shardkv.state import commands, layout
-from shardkv.state.codec import cursor_from_pb, cursor_to_pb
+from shardkv.state.codec import cursor_from_pb, cursor_to_pb, items_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Cursor, State
 from shardkv.state.txn import participant
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import APPEND, PREPARE, PUT, SETTLE, Status
 from shardkv.wire.kv.transactions import (
     Body,
@@ -181,12 +182,12 @@ def test_a_participant_moves_with_its_shard() -> None:
     assert group.machine.ownership.descriptors[1].state is State.LENDING
     taken, cursor = dict[bytes, bytes](), Cursor()
     for step in range(50):
-        request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True)
+        request = pb.PullRequest(shard=1, epoch=2, gid=1, joined=1, can_finish=True, level=LEVEL)
         getattr(request, "from").CopyFrom(cursor_to_pb(cursor))
         reply = source.pull(group.machine, request, SMALL_CHUNKS)
         cursor = cursor_from_pb(reply.next)
-        for item in reply.items:
-            taken.pop(item.key, None) if item.absent else taken.update({item.key: item.value})
+        for item, value in items_of(reply).items():
+            taken.pop(item, None) if value is None else taken.update({item: value})
         if step == 3:
             assert group.prepare(11, Body(writes=((PUT, b"y", b"9"),)))[0] is ParticipantStatus.YES
         if step == 5:

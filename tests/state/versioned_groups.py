@@ -14,18 +14,27 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.reads.pages import wire_entries
 from shardkv.shardctrler.shard_map import Change, Group, Merge, Move, Split
 from shardkv.state import commands, layout
-from shardkv.state.codec import cursor_to_pb
+from shardkv.state.codec import cursor_to_pb, items_of, put_items
 from shardkv.state.machine import JOINS, ShardMachine
 from shardkv.state.ownership import JOURNAL, ShardDescriptor, State
+from shardkv.state.values import value_in
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames, transactions
-from shardkv.wire.kv.features import FRAME_VERSIONS
+from shardkv.wire.kv.features import FRAME_VERSIONS, LEVEL
 from shardkv.wire.kv.frames import PREPARE_FULL, SETTLE, Status
 from shardkv.wire.kv.transactions import Body, ParticipantList, ParticipantStatus, Prepare, ResolveAction
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import learn
 
 ONE_ITEM_CHUNKS = MigrationOptions(chunk_items=1)
+
+
+def strip_versions(reply: pb.PullReply) -> None:
+    """Make a chunk what earlier releases sent to a target below level 6, whose log may still have it."""
+    items = {item: value_in(stored, item.startswith(b"d")) for item, stored in items_of(reply).items()}
+    reply.ClearField("floors")
+    reply.ClearField("gone")
+    put_items(reply, items)
 
 
 class Replica:
@@ -147,8 +156,10 @@ class Groups:
             else:
                 yield
             start = {"from": cursor_to_pb(pulling.cursor), "shard": shard, "epoch": epoch}
-            request = pb.PullRequest(gid=gid, joined=1, can_finish=True, level=self.machine(to).level, **start)
+            request = pb.PullRequest(gid=gid, joined=1, can_finish=True, level=LEVEL, **start)
             reply = source.pull(self.machine(gid), request, ONE_ITEM_CHUNKS)
+            if self.machine(gid).has_versions and not self.machine(to).has_versions:
+                strip_versions(reply)
             copied = ("next", "page", "gone", "final", "clock_ms", "left_ms", "fences", "last_fence", "floors")
             self.log(to, commands.install(pb.Install(**start, **{f: getattr(reply, f) for f in copied})))
         self._copy_sessions(to)

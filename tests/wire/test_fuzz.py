@@ -32,6 +32,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE, GET, PUT, SCAN_OP, Limits, MalformedFrame
 from shardkv.wire.rpc.handshake import Hello, Welcome
 from shardkv.wire.rpc.stream import CALL, RECORD, MalformedStream, Parser
@@ -242,7 +243,7 @@ async def test_servers_reply_to_any_bytes(world: World) -> None:
         "kv.undecided": [b"", b"00-1"],
         "kv.view": [pb.ViewRequest(id=9, cursor=b"k").SerializeToString()],
         "kv.log": [pb.LogRequest(after=3).SerializeToString()],
-        "shard.pull": [pb.PullRequest(shard=1, epoch=1, gid=1, joined=2).SerializeToString()],
+        "shard.pull": [pb.PullRequest(shard=1, epoch=1, gid=1, joined=2, level=LEVEL).SerializeToString()],
         "ctl.claim": [ctl.Claim(gid=1, incarnation=7, joined=2).SerializeToString()],
     }
     methods = [

@@ -49,7 +49,6 @@ async def lay_out(
     dialer: Dialer,
     data_in: PairsIn,
     ttls_in: PairsIn,
-    needs_versions: bool,
     warn: Callable[[str], None],
     before_changes: Callable[[], Awaitable[None]],
 ) -> None:
@@ -99,7 +98,7 @@ async def lay_out(
         chosen, needs_changes = mapped, False
     warn_if_tight(chosen)
     if needs_changes or chosen != actual:
-        async with locked_cluster(controller, dialer, LAYOUT_RUN_NAME, needs_versions):
+        async with locked_cluster(controller, dialer, LAYOUT_RUN_NAME):
             if needs_changes:
                 await before_changes()
                 await _change_map(controller, slices, chosen)

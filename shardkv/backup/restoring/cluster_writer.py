@@ -42,9 +42,7 @@ from shardkv.storage.engine import TableWriter
 from shardkv.storage.sst import SstWriter
 from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.retries import ReplicaCaller, Retries
-from shardkv.wire.upgrades import NO_VERSIONS_REASON
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.tasks import run_each
 
@@ -157,11 +155,8 @@ class RestoreRun:
 
     # ---- Taking the locks
 
-    async def begin(self, needs_versions: bool = False) -> None:
+    async def begin(self) -> None:
         """Lock every shard. Raises BackupError, AccessDenied, ControllerUnavailable."""
-        if needs_versions:  # This comes first, so that a refusal leaves the cluster unchanged.
-            config = await self._controller.query(None, OPTIONS.query_timeout_seconds)
-            await run_each(self._targets_in(config), _require_versions, OPTIONS.max_steps_in_flight)
         try:
             await self._lock_below(b"\0")  # Only the first shard begins below the smallest key.
             async with self.sending_heartbeats():
@@ -170,9 +165,6 @@ class RestoreRun:
             # Nothing was written yet, so reopen the locked shards.
             await self._end()
             raise BackupError(HAS_DATA) from None
-        if needs_versions:  # A shard may be at a group that is not in that map.
-            targets = dict.fromkeys(locked.target for locked in self.shards)
-            await run_each(targets, _require_versions, OPTIONS.max_steps_in_flight)
 
     async def _lock_below(self, end: bytes) -> None:
         """Lock all shards that begin below `end`, each at the group that serves it. An empty end is open.
@@ -399,19 +391,6 @@ class _HasData(Exception):
     """A shard is not empty."""
 
 
-async def _require_versions(target: GroupClient) -> None:
-    """Raise BackupError unless the group has versions. A new group gets some time to reach its first level."""
-    deadline = asyncio.get_running_loop().time() + OPTIONS.migration_timeout_seconds
-    while True:
-        reply = await target.list_locks()
-        if reply.level >= Feature.VERSIONS.level:
-            return
-        is_new_group = reply.HasField("level") and reply.level == 0  # An older release reports no level.
-        if not is_new_group or asyncio.get_running_loop().time() > deadline:
-            raise BackupError(f"the backup cannot be restored to {target}: {NO_VERSIONS_REASON}")
-        await asyncio.sleep(OPTIONS.retry_seconds)
-
-
 async def _list_locks_if_reachable(departed: GroupClient) -> Reply:
     """List the restore locks of a departed group. An unreachable one may be gone, and counts as having none."""
     try:
@@ -426,16 +405,13 @@ def _name_suffix(lock: pb.RestoreFence) -> str:
 
 
 @contextlib.asynccontextmanager
-async def locked_cluster(
-    controller: ControllerClient, dialer: Dialer, name: str, needs_versions: bool = False
-) -> AsyncIterator[RestoreRun]:
+async def locked_cluster(controller: ControllerClient, dialer: Dialer, name: str) -> AsyncIterator[RestoreRun]:
     """Hold the restore locks of all shards, and open the cluster if the block succeeds. Raises BackupError.
 
-    If the block fails, the locks stay, because the data is incomplete. With `needs_versions`, every group must
-    be at `Feature.VERSIONS`.
+    If the block fails, the locks stay, because the data is incomplete.
     """
     run = RestoreRun(controller, dialer, name)
-    await run.begin(needs_versions)
+    await run.begin()
     async with run.sending_heartbeats():
         yield run
         await run.seal()

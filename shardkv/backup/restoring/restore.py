@@ -465,8 +465,8 @@ class Restore:
                 prepare = None
 
         data_in, ttls_in = partial(self._pairs, ranges), partial(self._ttl_records, ranges)
-        await lay_out(controller, dialer, data_in, ttls_in, self._has_versions, warn, prepare_once)
-        async with locked_cluster(controller, dialer, name, needs_versions=self._has_versions) as run:
+        await lay_out(controller, dialer, data_in, ttls_in, warn, prepare_once)
+        async with locked_cluster(controller, dialer, name) as run:
             await prepare_once()
             await wait_for_freed_space(controller, dialer)
             run.max_fencing_token = self._max_fencing_token(await read_cluster_time(controller, dialer))

@@ -287,6 +287,9 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     elif any(status.read_only for status in statuses.values()):
         text = f"is READ-ONLY except for deletes: the disks of a majority are nearly full. {FREE_SPACE}"
         found.append(Problem(ProblemKind.READ_ONLY, text).with_prefix(f"{name} "))
+    if leader and leader.floor_obstacles:
+        text = f"{name} accepts no changes until its feature level rises: {'; '.join(leader.floor_obstacles)}"
+        found.append(Problem(ProblemKind.NO_WRITES, text))
     found += missing_voters(overview, gid, name) if has_nodes else single_voter_problems(name, gid, leader)
     found += clock_problems(name, statuses)
     found += slow_problems(name, replicas, has_nodes)

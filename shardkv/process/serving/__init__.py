@@ -4,6 +4,7 @@
 requests from the network to it. Begin with `run.py`:
 
     run.py                  the lifecycle: open, serve, and restart if that helps
+    version_check.py        refuses to start beside a member whose release is too old
     resources.py            what `run.py` has opened
     wiring.py               builds a server from interfaces, which the simulator also implements
     controller_process.py   assembles the process of a controller

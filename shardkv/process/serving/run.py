@@ -25,7 +25,13 @@ import uvloop
 from shardkv import kv_pb2 as kv_pb
 from shardkv.observe.exporting.log_output import configure
 from shardkv.observe.exporting.metrics import Metrics, replica_metrics
-from shardkv.process.directory.identity import CannotStart, Identity, claim_directory, learn_cluster, open_data
+from shardkv.process.directory.identity import (
+    CannotStart,
+    Identity,
+    claim_directory,
+    learn_cluster,
+    open_data,
+)
 from shardkv.process.directory.level_guard import LevelGuard, check_recorded_level
 from shardkv.process.directory.pauses import between_pauses
 from shardkv.process.exit_report import report_to_node
@@ -37,6 +43,7 @@ from shardkv.process.serving.controller_process import ControllerProcess
 from shardkv.process.serving.group_process import GroupProcess
 from shardkv.process.serving.listeners import check_certificate
 from shardkv.process.serving.resources import Resources
+from shardkv.process.serving.version_check import check_member_versions
 from shardkv.process.serving.wiring import Interfaces, Settings, open_replica, store_of, with_relative_path
 from shardkv.raft.disk import RealDirectory, free_bytes
 from shardkv.raft.errors import CorruptLog, CorruptState, StorageError
@@ -119,6 +126,7 @@ async def serve(options: ProcessOptions) -> None:
         check_certificate(options)
         if certificates is not None:
             certificates.holder = Holder.replica(options.member, split_address(options.address)[0])
+        await check_member_versions(directory, options, certificates, secrets)
         identity = await claim_directory(directory, Identity.new(options, rng), str(options.data.absolute()))
         check_recorded_level(identity)
         # This must follow the check that the directory belongs to this replica. If the identity file is

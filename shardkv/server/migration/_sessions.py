@@ -37,8 +37,7 @@ def with_target_dates(chunk: Chunk, now_ms: int) -> pb.PullReply:
     items = items_of(chunk.reply)
     _raise_dates(items, lambda used_ms: min(used_ms + ahead_ms, now_ms))
     dated = pb.PullReply()
-    # The source's encoding keeps the items in their order, by which the chunk lists their TTLs.
-    put_items(dated, items, chunk.request.level if chunk.reply.page else 0)
+    put_items(dated, items)  # This keeps the items in their order, by which the chunk lists their TTLs.
     return dated
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from enum import StrEnum
 from typing import NamedTuple
@@ -19,6 +19,7 @@ from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import REJECTS_LOGIN
 from shardkv.wire.status import ShardStatus
+from shardkv.wire.upgrades import UPGRADE_FIRST
 
 log = logging.getLogger(__name__)
 
@@ -114,10 +115,9 @@ class StallTracker:
         message = f"group {peer.gid} at {', '.join(peer.addresses)} {problem}"
         self.record(descriptor.shard, descriptor.epoch, reason, message)
 
-    def record_level(self, descriptor: ShardDescriptor, level: int, obstacles: Sequence[str]) -> None:
-        """Record that the shard needs a feature level, and what keeps this group from reaching it."""
-        cause = "; ".join(obstacles) or "its leader is polling the replicas for their versions"
-        message = f"the shard needs feature level {level}, which this group has not reached: {cause}"
+    def record_level(self, descriptor: ShardDescriptor, level: int) -> None:
+        """Record that the source, which runs a later release, needs a higher feature level of this group."""
+        message = f"the shard needs feature level {level}, which this group has not reached: {UPGRADE_FIRST}"
         self.record(descriptor.shard, descriptor.epoch, StallReason.NEEDS_UPGRADE, message)
 
     def seconds(self, shard: int, epoch: int) -> float:

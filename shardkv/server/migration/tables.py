@@ -18,7 +18,6 @@ from shardkv.state import layout
 from shardkv.state.codec import table_from_pb
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import DATA, ShardDescriptor
-from shardkv.wire.kv.features import Feature
 
 
 class TableReceiver:
@@ -36,7 +35,6 @@ class TableReceiver:
             self.turn != (copy, descriptor.attempt)
             and not chunk.reply.frozen
             and chunk.end.phase == DATA
-            and self._machine.level >= Feature.TABLES.level
             and self._machine.engine.has_tables
             and chunk.reply.has_tables
             and self._is_large(copy, chunk)

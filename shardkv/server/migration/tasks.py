@@ -18,7 +18,7 @@ from random import Random
 from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.errors import Busy, RaftError
+from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica, committed_voters
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.migration.departure import DepartedAddresses
@@ -40,13 +40,12 @@ from shardkv.shardctrler.client import (
 )
 from shardkv.shardctrler.codec import encode_change
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Change, describe_change
+from shardkv.shardctrler.shard_map import describe_change
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
-from shardkv.state import commands, reassignment
+from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import Dialer
-from shardkv.wire.kv.features import Feature, new_incarnation
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.status import RecoveryStatus, ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
@@ -60,6 +59,11 @@ MIGRATING_STATES = (State.PULLING, State.LENDING, State.FROZEN)
 
 # A task's kind, shard, and `ShardDescriptor.epoch`. Tasks of the whole group have shard 0 and epoch 0.
 TaskKey = tuple[str, int, int]
+
+
+def new_incarnation(rng: Random) -> int:
+    """A random incarnation for a new group. 0 stands for none."""
+    return rng.getrandbits(64) or 1
 
 
 class LeaderTasks:
@@ -87,7 +91,7 @@ class LeaderTasks:
         self._tracker = StallTracker(controller, self._peers, options, self._has_learned_map)
         pacer = Pacer(options, lambda: controller.max_move_rate)
         self._fetcher = ShardFetcher(
-            replica, machine, self._peers, self._tracker, pacer, options, levels, self._back_off, time
+            replica, machine, self._peers, self._tracker, pacer, options, self._back_off, time
         )
         self.gate = RecoveryGate(replica)
         self.peer_recoveries = PeerRecoveries()
@@ -110,6 +114,8 @@ class LeaderTasks:
         if not self._replica.is_leader:
             self._cancel_all()
             self._asking_since = None
+            return
+        if self._levels.is_below_floor():
             return
         self._start(("learn", 0, 0), self._learn_forever)
         if self.gate.is_recovering:
@@ -185,12 +191,9 @@ class LeaderTasks:
                 )
                 self._asking_since = None
                 learnable = list(takewhile(self._machine.ownership.may_learn, changes))
-                has_rule = any(change.retention and change.retention.prefixes for change in learnable)
-                if has_rule and not self._machine.has_versions and self._levels.will_upgrade_soon():
-                    # A new group is about to reach its level. Before that, it would ignore `admin retain`.
-                    await self._back_off(options.backoff_seconds[0])
-                elif learnable:
-                    learnable = await self._prepare_reassignment(learnable)
+                if learnable:
+                    # A forced change of owners goes alone.
+                    learnable = list(takewhile(lambda change: not change.reassigned, learnable)) or changes[:1]
                     messages = [await run_in_steps(encode_change(change)) for change in learnable]
                     encoded = [message.SerializeToString() for message in messages]
                     await self._replica.propose(commands.learn(encoded))
@@ -200,25 +203,6 @@ class LeaderTasks:
                     )
                 elif changes:
                     await self._claim(changes[0].num)
-
-    async def _prepare_reassignment(self, changes: list[Change]) -> list[Change]:
-        """Return those of the changes that may be committed next. A forced change of owners goes alone.
-
-        It needs a feature level, which the controllers have checked. But `shardkv recover` may have lost it.
-        """
-        ordinary = list(takewhile(lambda change: not change.reassigned, changes))
-        if ordinary:
-            return ordinary
-        if reassignment.concerns(self._machine.ownership, changes[0]):
-            await self.require_level(Feature.REASSIGNMENTS.level)
-        return changes[:1]
-
-    async def require_level(self, level: int) -> None:
-        """Raise the group's feature level to at least `level`. Raises Busy if a member rules that out."""
-        if self._machine.level < level:
-            if obstacles := await self._levels.find_obstacles(level):
-                raise Busy("; ".join(obstacles))
-            await self._replica.propose(commands.raise_level(level))
 
     async def _has_learned_map(self) -> bool:
         """Whether the group has learned the latest configuration, or learns no more because another group has
@@ -243,11 +227,11 @@ class LeaderTasks:
 
         After a rejection, this waits for another configuration. The incarnation is in this group's log before
         the join is claimed, and the claim is in the controllers' log before it is in this group's. So the next
-        leader finds the same result, or repeats the claim.
+        leader finds the same result, or repeats the claim. The group also adopts the cluster's feature level.
         """
         gid, incarnation = self._machine.gid, self._machine.incarnation
         try:
-            num = await self._controller.claim(gid, incarnation, joined, CALL_SECONDS)
+            granted = await self._controller.claim(gid, incarnation, joined, CALL_SECONDS)
         except AdminRefused as error:
             is_unrecorded = error.num > self._machine.ownership.foreign_joins_through
             if error.kind == RejectionCode.OTHER_INCARNATION and is_unrecorded:
@@ -257,7 +241,10 @@ class LeaderTasks:
         else:
             if not self._time.has_voted:  # The controllers may have been down at the last poll.
                 await self._time.wait_for_poll()
-            await self._replica.propose(commands.claimed(incarnation, num))
+            if self._machine.level < granted.group_level:
+                # If an older member rules this out, the group joins anyway, and the controllers raise it later.
+                await self._levels.rise(granted.group_level, may_skip=True)
+            await self._replica.propose(commands.claimed(incarnation, granted.num))
 
     def _unregistered_addresses(self) -> tuple[str, ...]:
         """The addresses of the group's voters if the shard map lists different ones, and otherwise empty.

@@ -20,7 +20,6 @@ from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.values import value_in, values_in
 from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, FOR_WATCH, POSITION_TAG, pack_entry
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import (
     COMPARE,
     GET,
@@ -82,12 +81,12 @@ class ReadOperations:
         machine: ShardMachine,
         now_ms: Callable[[], int],
         log_after: LogAfter,
-        upgrade_is_imminent: Callable[[], bool],
+        is_below_floor: Callable[[], bool],
     ) -> None:
         self._machine = machine
         self._now_ms = now_ms
         self._log_after = log_after
-        self._upgrade_is_imminent = upgrade_is_imminent
+        self._is_below_floor = is_below_floor
         self._iteration_time: TimeSlice | None = None  # See `_shared_time`.
 
     def execute(self, read: FrameRead, descriptor: ShardDescriptor) -> None:  # Hot path: runs per section.
@@ -163,7 +162,7 @@ class ReadOperations:
         """Read a key's TTL. With an argument, read its whole entry (`wire/kv/entries.py`)."""
         machine = self._machine
         wants_stamp = argument in (FOR_TRANSACTION, FOR_BOTH, FOR_WATCH)
-        if wants_stamp and machine.level < Feature.EXACT_DEADLINES.level and self._upgrade_is_imminent():
+        if argument and not machine.has_versions and self._is_below_floor():
             return Status.NOT_YET, b"", 0
         stored = machine.engine.get(layout.data_key(key))
         position = machine.touches.position if argument == FOR_WATCH else None
@@ -203,8 +202,7 @@ class ReadOperations:
         """Validate a transaction's reads."""
         machine = self._machine
         if not machine.has_versions and needs_versions(COMPARE, argument):
-            is_new_group = not machine.level and self._upgrade_is_imminent()
-            status = Status.NOT_YET if is_new_group else Status.NO_VERSIONS
+            status = Status.NOT_YET if self._is_below_floor() else Status.NO_VERSIONS
             return status, b"", 0
         shared_time = self._shared_time()
         try:

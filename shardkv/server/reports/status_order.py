@@ -20,7 +20,7 @@ KEY_ORDER = (
     "joined",
     "level",
     "knows_level",
-    "oldest_member_level",
+    "floor_obstacles",
     "limits",
     "operations",
     "expiry_late_ms",

@@ -24,12 +24,10 @@ from shardkv.server.snapshots.budget import BarrierBudget
 from shardkv.server.snapshots.options import DEFAULT_OPTIONS, SnapshotOptions
 from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.server.transaction_recovery import ParticipantKey, TransactionResolver
-from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.calls import BUCKETS, ok_reply
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.kv.snapshots import MAX_REQUEST_BYTES, Action, Outcome, Peer, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.fairness import OWNER
@@ -58,12 +56,11 @@ class SnapshotService(Service):
         replica: Replica,
         machine: ShardMachine,
         resolver: TransactionResolver,
-        levels: LevelUpgrader,
         is_full: Callable[[], bool],
         options: SnapshotOptions = DEFAULT_OPTIONS,
     ) -> None:
         """`is_full` returns whether full disks keep the group from committing anything."""
-        self._replica, self._machine, self._resolver, self._levels = replica, machine, resolver, levels
+        self._replica, self._machine, self._resolver = replica, machine, resolver
         self._is_full, self._options = is_full, options
         self._loop = asyncio.get_running_loop()
         self.store = SnapshotStore(replica, machine, options)
@@ -92,8 +89,6 @@ class SnapshotService(Service):
             self.store.refresh(request.id)
             return SnapshotReply()
         self._check_leader()
-        if self._machine.level < Feature.BARRIERS.level:
-            return SnapshotReply(Outcome.UPGRADING if self._levels.will_upgrade_soon() else Outcome.NOT_YET)
         match request.action:
             case Action.PROBE:
                 return await self._probe(request)

@@ -22,11 +22,8 @@ from shardkv.wire.kv.frames import (
     FORBIDDEN,
     HOLD,
     IF_VERSION,
-    KEY_VERSIONS_VERSION,
-    MAX_KIND_BY_VERSION,
     READ,
     TRANSACTIONS,
-    VERSION,
     WITH_TTL,
     FrameHeader,
     Limits,
@@ -46,7 +43,7 @@ from shardkv.wire.kv.transactions import (
     packed_body_of,
 )
 from shardkv.wire.kv.ttl import MAY_EXPIRE, WITH_TTL_HEADER, unpack_hold
-from shardkv.wire.kv.versions import needs_versions, unpack_if_version
+from shardkv.wire.kv.versions import unpack_if_version
 
 ACCEPTED = Status.OK
 FULL_RETRY_SECONDS = 1.0  # The retry-after of an operation that has to wait until the disks have space.
@@ -56,27 +53,18 @@ class Admission:
     """Separates the accepted operations of a frame from the rejected ones. Call `check_frame` first."""
 
     def __init__(
-        self,
-        frame: bytes,
-        header: FrameHeader,
-        limits: Limits,
-        has_space: bool,
-        version: int = VERSION,
-        is_full: bool = False,
+        self, frame: bytes, header: FrameHeader, limits: Limits, has_space: bool, is_full: bool = False
     ) -> None:
-        """`version` is the newest frame version that all replicas support. `is_full` means that not even
-        deletes can commit.
-        """
+        """`is_full` means that not even deletes can commit."""
         sections = list(frames.unpack_sections(frame))
         self._shards = [section.shard for section in sections]
         self._statuses = [
-            _admission_statuses(section, header.kind, limits, has_space, version, is_full)
-            for section in sections
+            _admission_statuses(section, header.kind, limits, has_space, is_full) for section in sections
         ]
         self._accepts_all = not any(map(any, self._statuses))
         self.frame: bytes | None = None
         """The frame with the accepted operations, or None if all are rejected."""
-        if self._accepts_all and header.version <= version:
+        if self._accepts_all:
             self.frame = frame
             return
         accepted = [
@@ -85,16 +73,9 @@ class Admission:
             if ACCEPTED in statuses
         ]
         if accepted:
-            version = min(header.version, version)
             self.frame = frames.pack_frame(
-                header.kind, header.config_num, header.issued_ms, accepted, header.max_seen_ms, version
+                header.kind, header.config_num, header.issued_ms, accepted, header.max_seen_ms, header.version
             )
-
-    def reject_conditions(self) -> None:
-        """Make the rejections of conditions on versions final. From level 1 on, only they are `NOT_YET`."""
-        postponed = bytes([Status.NOT_YET])
-        final = bytes([Status.NO_VERSIONS])
-        self._statuses = [statuses.replace(postponed, final) for statuses in self._statuses]
 
     def reply(
         self, clock_ms: int, accepted_reply: bytes | None, shard_rejection: Callable[[int], bytes | None]
@@ -133,7 +114,7 @@ def not_served(machine: ShardMachine, shard: int) -> bytes | None:
 
 
 def _admission_statuses(
-    section: Section, frame_kind: int, limits: Limits, has_space: bool, version: int, is_full: bool
+    section: Section, frame_kind: int, limits: Limits, has_space: bool, is_full: bool
 ) -> bytes:
     """A status for each operation: `ACCEPTED`, or the reason for its rejection."""
     statuses = bytearray()
@@ -149,10 +130,6 @@ def _admission_statuses(
             statuses.append(Status.DENIED)
         elif kind >= FIRST_BUSY:
             statuses.append(kind)
-        elif MAX_KIND_BY_VERSION[version] < kind <= MAX_KIND_BY_VERSION[VERSION] or (
-            version < KEY_VERSIONS_VERSION and needs_versions(kind, value)
-        ):
-            statuses.append(Status.NOT_YET)  # This release supports it, but the group's feature level does not.
         elif len(key) > limits.key_bytes or (frame_kind != READ and not key):
             statuses.append(Status.KEY_SIZE)
         elif len(value) > limits.value_bytes and _value_bytes(kind, value) > limits.value_bytes:

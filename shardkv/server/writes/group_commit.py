@@ -85,11 +85,11 @@ class GroupCommit:
         machine: ShardMachine,
         limits: Limits,
         backlog: WriteBacklog,
-        obstacles: Callable[[int, int, int], int],
+        obstacles: Callable[[int, int], int],
         propose: Callable[[bytes, FrameHeader], Awaitable[bytes]],
     ) -> None:
-        """`obstacles` returns 0 if a plain frame with this version, size and `remaining_ms` may enter the log
-        unchanged now. `propose` commits a frame and returns its reply, or raises RaftError.
+        """`obstacles` returns 0 if a plain frame with this size and `remaining_ms` may enter the log unchanged
+        now. `propose` commits a frame and returns its reply, or raises RaftError.
         """
         options = GroupCommitOptions()
         self._clock, self._limits, self._obstacles, self._propose = machine.clock, limits, obstacles, propose
@@ -122,7 +122,7 @@ class GroupCommit:
             issued_ms < now_ms - self._max_offset_ms
             or max_seen_ms > now_ms + self._max_offset_ms
             or appends > self._max_appends
-            or self._obstacles(version, size, remaining_ms)
+            or self._obstacles(size, remaining_ms)
         ):
             return False
         has_successor = version >= TTL_VERSION and self.prompts_successor(frame)

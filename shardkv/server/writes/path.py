@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from shardkv.raft.errors import Busy, RaftError
+from shardkv.raft.errors import Busy
 from shardkv.raft.replica import Replica
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.expiry.throttle import ExpiryMeter
@@ -35,26 +35,18 @@ from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.causality import HAS_TIME, unpack_seen_time, with_log_time
-from shardkv.wire.kv.features import FRAME_VERSIONS, Feature
-from shardkv.wire.kv.frames import (
-    VERSION,
-    FrameHeader,
-    Limits,
-    MalformedFrame,
-)
-from shardkv.wire.kv.short_ttls import round_up_frame
+from shardkv.wire.kv.frames import FrameHeader, Limits, MalformedFrame
 from shardkv.wire.kv.transactions import only_queries_status
 
 # The reasons that keep a frame from entering the log unchanged. They are bits of a plain integer, because
 # `enum.Flag` is too slow for the hot path.
 FOLLOWER = 1  # The proposal will fail, and name the leader.
-INEXACT_TTLS = 2  # The frame may have TTLs, which the group's feature level requires to be rounded up.
-NEW_VERSION = 4  # Some replicas may not know the frame's version.
-LOW_SPACE = 8  # The leader's disk has space only for operations that free some.
-FULL_QUORUM = 16  # So many disks are full that nothing can commit.
-BACKLOG = 32  # Writes have queued too long for a while, or slow syncs have let too much work accumulate.
-TOO_LATE = 64  # The frame would miss its callers' deadline.
-GUARDED = 128  # A transaction has reserved keys. The frame may have to wait, and so must not be merged.
+BELOW_FLOOR = 2  # The group must first raise its feature level.
+LOW_SPACE = 4  # The leader's disk has space only for operations that free some.
+FULL_QUORUM = 8  # So many disks are full that nothing can commit.
+BACKLOG = 16  # Writes have queued too long for a while, or slow syncs have let too much work accumulate.
+TOO_LATE = 32  # The frame would miss its callers' deadline.
+GUARDED = 64  # A transaction has reserved keys. The frame may have to wait, and so must not be merged.
 
 
 class WritePath(Service):
@@ -144,64 +136,38 @@ class WritePath(Service):
 
     async def _admit(self, frame: bytes, header: FrameHeader) -> bytes:
         """Propose the operations of a well-formed frame that admission control accepts, as one entry."""
-        obstacles = self._obstacles(header.version, len(frame), header.remaining_ms)
-        if obstacles & NEW_VERSION and header.version == frames.ORDERED_VERSION:
-            # No lower version can express this order. The clerk reads the start of the text, which older
-            # servers send too, and then orders the writes itself.
-            raise MalformedFrame(
-                f"the frame has version {header.version}, but the group is below feature level "
-                f"{Feature.ORDERED_EXPIRES.level}"
-            )
-        if obstacles & INEXACT_TTLS:
-            frame = round_up_frame(frame)
-            header = frames.check_frame(frame, frames.WRITE, self._limits)
-            obstacles = self._obstacles(header.version, len(frame), header.remaining_ms)
+        obstacles = self._obstacles(len(frame), header.remaining_ms)
+        if obstacles & BELOW_FLOOR:
+            self._levels.check_floor()
         has_space = not obstacles & LOW_SPACE
         is_full = bool(obstacles & FULL_QUORUM)
-        if obstacles & NEW_VERSION:
-            if not self._machine.level:  # The levels of all later frame versions need an admin's command.
-                self._levels.request()
-        elif header.plain and not is_full and (has_space or frames.only_deletes(frame)):
+        if header.plain and not is_full and (has_space or frames.only_deletes(frame)):
             return await self._propose(frame, header, obstacles)  # This is the common case.
 
-        # Some operations may have to be rejected, so the frame is parsed. A follower rejects no version,
-        # because its level may lag, and the proposal will redirect the caller anyway.
-        version = VERSION if obstacles & FOLLOWER else FRAME_VERSIONS[self._machine.level]
-        admission = Admission(frame, header, self._limits, has_space, version, is_full)
+        # Some operations may have to be rejected, so the frame is parsed.
+        admission = Admission(frame, header, self._limits, has_space, is_full)
         accepted = admission.frame
         reply = None
         if accepted is not None:
             if accepted is not frame:  # The smaller frame may still meet its deadline.
-                obstacles = self._obstacles(header.version, len(accepted), header.remaining_ms)
+                obstacles = self._obstacles(len(accepted), header.remaining_ms)
             reply = await self._propose(accepted, header, obstacles)
-        if frames.BASE_VERSION < version < header.version and await self._lacks_versions():
-            admission.reject_conditions()
         return admission.reply(self._machine.clock_ms, reply, partial(not_served, self._machine))
 
-    async def _lacks_versions(self) -> bool:
-        """Whether the group is certainly below `Feature.VERSIONS`. A new or deposed leader's state may lag."""
-        try:
-            await self._replica.read_barrier()
-        except RaftError:
-            return False
-        return not self._machine.has_versions
-
-    def _obstacles(self, version: int, size: int, remaining_ms: int) -> int:  # Hot path: runs per frame.
+    def _obstacles(self, size: int, remaining_ms: int) -> int:  # Hot path: runs per frame.
         """The bits above that apply to a frame, whatever its operations are.
 
         If there is none, and no operation needs a check of its own, the frame enters the log as it is.
         """
-        level, now = self._machine.level, self._now()
+        now = self._now()
         found = BACKLOG if self._backlog.sustained_delay(now) else 0
         # A frame without a deadline has a `remaining_ms` of 0.
         if self._backlog.predicted_latency(now, size) * 1000 > remaining_ms > 0:
             found |= TOO_LATE
         if not self._replica.is_leader:
             return found | FOLLOWER
-        if version >= frames.TTL_VERSION and level < Feature.EXACT_DEADLINES.level:
-            found |= INEXACT_TTLS
-        if version > FRAME_VERSIONS[level]:
-            found |= NEW_VERSION
+        if self._machine.level < self._levels.floor:
+            found |= BELOW_FLOOR
         if self.turns.guarded:
             found |= GUARDED
         if not self._replica.has_space:

@@ -3,7 +3,7 @@
 from shardkv import shardkv_pb2 as pb
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.kv.features import Feature, founder_level
+from shardkv.wire.kv.features import Feature
 
 
 def check_change_log(machine: ShardMachine) -> None:
@@ -16,8 +16,7 @@ def check_change_log(machine: ShardMachine) -> None:
     if not log.is_on:
         return
 
-    # An upgraded group may still have rows from below that level.
-    has_slice_dates = min(founder_level(machine.incarnation), machine.level) >= Feature.SLICE_DATES.level
+    has_slice_dates = machine.level >= Feature.SLICE_DATES.level
     after = state.base
     for each in state.slices:
         assert after <= each.last, "the slices are not in log order"

@@ -19,7 +19,8 @@ from shardkv.node.agent import NodeAgent
 from shardkv.process.directory.identity import CannotStart, Identity
 from shardkv.process.file_names import IDENTITY
 from shardkv.raft.protocol.space import Space
-from shardkv.wire.kv.features import LEVEL
+from shardkv.server import feature_levels
+from shardkv.wire.kv.features import FLOOR, LEVEL
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import Host
@@ -221,13 +222,18 @@ def _modules_with_level():
 
 @contextmanager
 def older_release(level):
-    """Let the product support only this feature level of groups. It also decorates a function."""
+    """Let the product support only this feature level of groups. It also decorates a function.
+
+    Replicas that start meanwhile keep it as their floor, if it is lower, until they restart.
+    """
     before = [(module, module.LEVEL) for module in _modules_with_level()]
     for module, _ in before:
         module.LEVEL = level
+    floor, feature_levels.FLOOR = feature_levels.FLOOR, min(level, FLOOR)
     try:
         yield
     finally:
+        feature_levels.FLOOR = floor
         for module, value in before:
             module.LEVEL = value
 

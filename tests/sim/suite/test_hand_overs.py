@@ -12,7 +12,7 @@ from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.state.codec import items_of, put_items
 from shardkv.state.values import HEADER, HEADER_BYTES, MARKER
-from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.features import FLOOR, LEVEL
 from tests.sim import loop
 from tests.sim.checks.hand_overs import HandOvers
 from tests.sim.faults.holds import Decisions, Place
@@ -26,7 +26,7 @@ PAGES = MigrationOptions(chunk_items=2)
 TABLES = MigrationOptions(chunk_items=2, min_bytes_for_tables=0, table_pages=2)
 
 
-async def move_a_shard(migration: MigrationOptions, has_ttls: bool) -> Counter[str]:
+async def move_a_shard(migration: MigrationOptions) -> Counter[str]:
     """Move a shard with plain keys, a TTL, a lock, session entries and a prepared transaction."""
     world = World(0, Settings(controllers=1, replicas=1, shards=2, migration=migration))
     hand_overs = world.invariants.hand_overs = HandOvers()
@@ -36,9 +36,8 @@ async def move_a_shard(migration: MigrationOptions, has_ttls: bool) -> Counter[s
     await asyncio.sleep(1)
     clerk = world.clerk()
     await asyncio.gather(*(clerk.put(b"\x01%d" % n, b"value") for n in range(8)))
-    if has_ttls:
-        await clerk.put(b"\x01ttl", b"value", ttl=1000)
-        await clerk.lock(b"\x01lock").acquire()
+    await clerk.put(b"\x01ttl", b"value", ttl=1000)
+    await clerk.lock(b"\x01lock").acquire()
     hold = Decisions(Place(world, b"\x01"), world.rng)
     world.network.hold_back = hold.take
     async with clerk.transaction() as tx:
@@ -54,12 +53,12 @@ async def move_a_shard(migration: MigrationOptions, has_ttls: bool) -> Counter[s
     return hand_overs.counts + world.tables
 
 
-@pytest.mark.parametrize(("migration", "level"), [(TABLES, LEVEL), (PAGES, LEVEL), (PAGES, 2), (PAGES, 0)])
+@pytest.mark.parametrize(("migration", "level"), [(TABLES, LEVEL), (PAGES, LEVEL), (PAGES, FLOOR)])
 def test_a_correct_migration_is_compared_and_accepted(migration, level):
     with older_release(level):
-        counts = loop.run(move_a_shard(migration, has_ttls=level > 0))
+        counts = loop.run(move_a_shard(migration))
     assert counts["hand-overs with participants"] == 1
-    assert counts["hand-overs with TTLs"] == (level > 0)
+    assert counts["hand-overs with TTLs"] == 1
     assert bool(counts["ingested tables"]) == (migration is TABLES)
 
 
@@ -69,7 +68,7 @@ def changing(prefix: bytes, change):
     def alter(reply, level):
         items = {item: change(each) if item[:1] == prefix else each for item, each in items_of(reply).items()}
         reply.ClearField("gone")
-        put_items(reply, items, level)
+        put_items(reply, items)
 
     return alter
 
@@ -104,4 +103,4 @@ def test_a_chunk_that_loses_something_is_found(difference, monkeypatch):
 
     monkeypatch.setattr(source, "pull", altered_pull)
     with pytest.raises(AssertionError, match=f"has frozen:\n{difference}"), loop.logging_disabled():
-        loop.run(move_a_shard(PAGES, has_ttls=True))
+        loop.run(move_a_shard(PAGES))

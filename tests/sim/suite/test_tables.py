@@ -18,7 +18,6 @@ from shardkv.state.layout import data_key
 from shardkv.state.ownership import DATA
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import read_pairs
-from shardkv.wire.kv.features import Feature
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.cluster.sharded_data import rows
@@ -28,7 +27,6 @@ from tests.server.migrations import partition
 from tests.sim import table_moves
 from tests.sim.cluster.engine import SimEngine, SimTableWriter, pack_table, unpack_table
 from tests.sim.loop import world_time
-from tests.sim.nodes.machine import older_release
 from tests.sim.table_moves import KEYS, SHARD, SMALL_TABLES, Contents, check_replicas, owner
 from tests.sim.world import START_MS, World, in_world
 
@@ -118,21 +116,6 @@ def test_a_table_with_a_key_of_the_next_shard_is_pulled_again(foreign: bytes, mo
         assert spoiled and not world.deaths and dict([pair async for pair in clerk.scan()]) == pairs
 
     scenario()
-
-
-def test_a_group_below_the_level_of_tables_pulls_pages() -> None:
-    @with_tables
-    async def scenario(world: World) -> None:
-        await (contents := Contents(world)).fill()
-        target = 3 - await owner(world)
-        await world.move(SHARD, target)
-        await world.settle()
-        assert {process.group.machine.level for process in world.of(target)} == {Feature.TABLES.level - 1}
-        assert not world.tables["ingested tables"] and not world.deaths
-        await contents.verify()
-
-    with older_release(Feature.TABLES.level - 1):
-        scenario()
 
 
 @with_tables
