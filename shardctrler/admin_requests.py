@@ -13,6 +13,7 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler._draft import Draft
 from shardkv.shardctrler.access.accounts import Accounts
+from shardkv.shardctrler.access.withdrawals import Withdrawals
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
 from shardkv.shardctrler.codec import encode_change
 from shardkv.shardctrler.host import ControllerHost
@@ -28,7 +29,6 @@ from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
-from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.steps import run_in_steps
@@ -84,12 +84,13 @@ class AdminRequests:
         nodes: NodeService,
     ) -> None:
         self._replica, self._machine, self._host = replica, machine, host
+        self.withdrawals = Withdrawals(replica, machine, host)
         self._upgrader = upgrader
         self._gate = gate
         self._redistributor = redistributor
         self._nodes = nodes
         self._in_flight: dict[bytes, asyncio.Future[bytes]] = {}  # The key is the request's encoding.
-        self._unfinished_removals: set[str] = set()  # These users are removed, but not yet in every group.
+        self._unfinished_removals: set[str] = set()  # These users are removed, but may still have access.
 
     def stop(self) -> None:
         cancel(*self._in_flight.values())
@@ -127,7 +128,7 @@ class AdminRequests:
             reply.MergeFrom(await self._host.wait_for_users(request, timeout, groups_timeout))
         if removed in self._unfinished_removals and is_gone:
             reply.refusal = reply.message = ""
-        if not reply.unconfirmed_groups:
+        if not reply.unconfirmed_groups and not self.withdrawals.due_renewal(request):
             self._unfinished_removals.discard(removed)
         elif removed and not reply.refusal:
             self._unfinished_removals.add(removed)
@@ -142,7 +143,8 @@ class AdminRequests:
             self._check_not_recovering()
             if not self._machine.will_execute(request, self._replica.now_ms()):
                 # A retry gets its first reply, and an expired request a rejection. Neither needs the checks.
-                return await self._replica.propose(request.SerializeToString())
+                reply = await self._replica.propose(request.SerializeToString())
+                return _with_warnings(reply, self.withdrawals.due_renewal(request))
             if request.HasField("revoke") and self._machine.plan_revocation(request) is self._machine.accounts:
                 return self._unchanged_reply()  # All of these certificates are revoked already.
             if request.HasField("set_user"):
@@ -167,18 +169,9 @@ class AdminRequests:
                     return self._unchanged_reply()
             if request.WhichOneof("op") in ("restore_accounts", "enable_users"):
                 self._check_level(DISABLED_USERS_LEVEL, "restored users")
+            warning = await self.withdrawals.prepare(request) or warning
         except AdminRejection as rejected:
             return rejection_reply(rejected.kind, str(rejected))
-        if self._machine.accounts.revokes_admin(request):
-            failure = await self._renew_secret_first()
-            if failure and request.access_control.enabled and not request.access_control.force:
-                text = (
-                    f"access control is still off, and {failure}. With --force it is enabled anyway, and "
-                    "anyone who has the cluster secret remains an operator"
-                )
-                return rejection_reply(RejectionCode.UNSAFE, text)
-            if failure:
-                warning = f"{failure}; then run `shardkv admin access renew-secret`"
         return await self._propose(request, warning)
 
     def _check_accounts_size(self, change: Callable[[Accounts], Accounts]) -> None:
@@ -260,14 +253,3 @@ class AdminRequests:
                 f"{feature} need feature level {level} of the controllers: {UPGRADE_FIRST}, and then run "
                 "`shardkv admin raise-level`, which rules out a rollback",
             )
-
-    async def _renew_secret_first(self) -> str:
-        """Renew the servers' shared secret, because a caller who could read it will no longer be an admin.
-
-        This happens before the request, because the requester may be the one who loses them. Returns the reason
-        if the secret was not renewed.
-        """
-        if not any(self._host.secrets()):
-            return ""
-        code, body = parse_reply(await self._host.renew_secret())
-        return "" if code is Code.OK else body.decode(errors="replace")

@@ -692,9 +692,12 @@ class ControllerClient:
         body = await self.call("ctl.export", pb.ExportRequest(key=sealed), timeout)
         return unseal_strictly([key.hex()], STATE_PURPOSE, body) if sealed else body
 
-    async def renew_secret(self, timeout: float) -> None:
+    async def renew_secret(
+        self, timeout: float, is_required: bool = False, only_ids: Collection[bytes] = ()
+    ) -> None:
         """Renew the cluster secret in all processes. Raises BadQuery, AccessDenied, ControllerUnavailable."""
-        await self.call("ctl.renew_secret", pb.RenewSecret(confirmed=True), timeout, timeout, is_change=True)
+        request = pb.RenewSecret(confirmed=True, is_required=is_required, only_ids=only_ids)
+        await self.call("ctl.renew_secret", request, timeout, timeout, is_change=True)
 
     @property
     def _network_delay(self) -> float:

@@ -70,6 +70,7 @@ WALL_DATES_LEVEL = 8  # Changes can be dated by the leader's wall clock (`dates.
 REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can get a new owner without a migration.
 RELOCATION_LEVEL = 10  # The addresses of a group can change after it has left.
 DISABLED_USERS_LEVEL = 11  # A restore can add disabled users, and enable access control in the same step.
+WITHDRAWALS_LEVEL = 11  # Removed users and withdrawn secrets do not count towards the limit of revocations.
 FLOOR = RELOCATION_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
 LEVEL = DISABLED_USERS_LEVEL  # The highest level that this release supports.
 
@@ -508,7 +509,8 @@ class ControllerMachine(InMemoryMachine):
         """The accounts after a revocation. Raises AdminRejection."""
         self._check_not_in_doubt()
         try:
-            return self.accounts.with_revocations(pb.Revoke.FromString(request.revoke), request.user)
+            revoke = pb.Revoke.FromString(request.revoke)
+            return self.accounts.with_revocations(revoke, request.user, self.level < WITHDRAWALS_LEVEL)
         except DecodeError:
             raise AdminRejection(RejectionCode.BAD_REQUEST, "the revocation is malformed") from None
 

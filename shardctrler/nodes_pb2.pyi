@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Node(_message.Message):
-    __slots__ = ("id", "address", "zone", "slots", "first_port", "last_port", "state", "since")
+    __slots__ = ("id", "address", "zone", "slots", "first_port", "last_port", "state", "since", "access", "certificate")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACTIVE: _ClassVar[Node.State]
@@ -19,6 +19,16 @@ class Node(_message.Message):
     DEAD: Node.State
     DRAINING: Node.State
     REMOVED: Node.State
+    class Access(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNREPORTED: _ClassVar[Node.Access]
+        HELD: _ClassVar[Node.Access]
+        ENDED: _ClassVar[Node.Access]
+        SHARED: _ClassVar[Node.Access]
+    UNREPORTED: Node.Access
+    HELD: Node.Access
+    ENDED: Node.Access
+    SHARED: Node.Access
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ZONE_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +37,8 @@ class Node(_message.Message):
     LAST_PORT_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     zone: str
@@ -35,7 +47,9 @@ class Node(_message.Message):
     last_port: int
     state: Node.State
     since: int
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., slots: _Optional[int] = ..., first_port: _Optional[int] = ..., last_port: _Optional[int] = ..., state: _Optional[_Union[Node.State, str]] = ..., since: _Optional[int] = ...) -> None: ...
+    access: Node.Access
+    certificate: bytes
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., slots: _Optional[int] = ..., first_port: _Optional[int] = ..., last_port: _Optional[int] = ..., state: _Optional[_Union[Node.State, str]] = ..., since: _Optional[int] = ..., access: _Optional[_Union[Node.Access, str]] = ..., certificate: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("gid", "replica", "node", "address", "state", "incarnation", "first_members", "replaces", "abandoned", "reason", "is_probe")

@@ -337,18 +337,26 @@ class Accounts(_message.Message):
     def __init__(self, version: _Optional[int] = ..., enabled: bool = ..., users: _Optional[_Iterable[_Union[User, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_controller_pb2.Quota, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., disabled_users: _Optional[_Iterable[_Union[User, _Mapping]]] = ...) -> None: ...
 
 class Revocation(_message.Message):
-    __slots__ = ("id", "serial", "issuer", "user", "host")
+    __slots__ = ("id", "serial", "issuer", "user", "host", "removed_user", "removed_ms", "secret_ids", "secret_holder")
     ID_FIELD_NUMBER: _ClassVar[int]
     SERIAL_FIELD_NUMBER: _ClassVar[int]
     ISSUER_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_USER_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_MS_FIELD_NUMBER: _ClassVar[int]
+    SECRET_IDS_FIELD_NUMBER: _ClassVar[int]
+    SECRET_HOLDER_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     serial: str
     issuer: str
     user: str
     host: str
-    def __init__(self, id: _Optional[bytes] = ..., serial: _Optional[str] = ..., issuer: _Optional[str] = ..., user: _Optional[str] = ..., host: _Optional[str] = ...) -> None: ...
+    removed_user: str
+    removed_ms: int
+    secret_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    secret_holder: str
+    def __init__(self, id: _Optional[bytes] = ..., serial: _Optional[str] = ..., issuer: _Optional[str] = ..., user: _Optional[str] = ..., host: _Optional[str] = ..., removed_user: _Optional[str] = ..., removed_ms: _Optional[int] = ..., secret_ids: _Optional[_Iterable[bytes]] = ..., secret_holder: _Optional[str] = ...) -> None: ...
 
 class Revoke(_message.Message):
     __slots__ = ("certificates", "force", "caller", "certified", "allows_silent")
@@ -379,10 +387,14 @@ class AccountsRequest(_message.Message):
     def __init__(self, since: _Optional[int] = ..., wait_ms: _Optional[int] = ..., loading_ms: _Optional[int] = ..., latest: bool = ..., member: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ...) -> None: ...
 
 class RenewSecret(_message.Message):
-    __slots__ = ("confirmed",)
+    __slots__ = ("confirmed", "is_required", "only_ids")
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    IS_REQUIRED_FIELD_NUMBER: _ClassVar[int]
+    ONLY_IDS_FIELD_NUMBER: _ClassVar[int]
     confirmed: bool
-    def __init__(self, confirmed: bool = ...) -> None: ...
+    is_required: bool
+    only_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, confirmed: bool = ..., is_required: bool = ..., only_ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ChangesRequest(_message.Message):
     __slots__ = ("since", "wait_ms", "limit", "for_people", "with_users", "member", "with_node_events", "sight", "known_voters", "known_move_rate", "locate")

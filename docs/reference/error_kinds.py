@@ -57,7 +57,7 @@ MEANINGS = {
     "LeftOut": "`load` has finished, but it skipped some keys, or its source was incomplete.",
     "Memory": "The replica has stopped, because it ran out of memory.",
     "NoVerdict": "`verify` has found no violation, but could not check everything.",
-    "NotEnforced": "A permission was taken away, but a group has not confirmed that, so repeat the command.",
+    "NotEnforced": "A permission was taken away, but old credentials may still work, so repeat the command.",
     "PermissionDenied": "The login was rejected, or its role does not permit the operation.",
     "Python": "A server was started under `python -O`, which it does not allow.",
     "Refused": "The command failed for a reason that has no kind of its own. `lock` exits "

@@ -11,7 +11,8 @@ control is enabled, and enabling it requires an admin who can log in afterwards.
 A restore adds its users as *disabled* ones, because any of them may have been removed after the last record of
 the accounts. They are kept apart from `users`, so they have no permission.
 
-The accounts also list the revoked certificates. That list only grows, so its copies are united.
+The accounts also list the revocations. Most name one certificate. The others withdraw a cluster secret, or all
+certificates that a removed user had (`withdrawals.py`). That list only grows, so its copies are united.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from shardkv.shardctrler.access.quotas import Quotas
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.security.auth import CERTIFICATE_ID_BYTES, MAX_USER_NAME_LENGTH, PROCESS_NAME_PREFIX
-from shardkv.wire.security.secrets import Verifier
+from shardkv.wire.security.secrets import VERIFIER_BYTES, Verifier
 from shardkv.wire.util.key_text import escape_key
 
 MAX_USERS = 10_000
@@ -38,6 +39,8 @@ FORCE_ADVICE = ". With --force the command goes on"  # It ends each rejection th
 # The history and the audit log use these names for the balancer, the cluster's processes, and callers that have
 # the cluster secret.
 RESERVED_NAMES = ("auto", "node", "operator")
+# This replaces the verifier of a revoked token. No token matches it, and every release can store it.
+NO_TOKEN = Verifier.decode(bytes(VERIFIER_BYTES))
 
 
 class Role(Enum):
@@ -55,6 +58,10 @@ class User:
     prefixes: tuple[bytes, ...] = ()
     # The verifier of the user's token, or None if the user has no token.
     verifier: Verifier | None = field(default=None, repr=False)
+
+    @property
+    def has_token(self) -> bool:
+        return self.verifier not in (None, NO_TOKEN)
 
     def may_write(self) -> bool:
         return self.role is not Role.READ_ONLY
@@ -92,6 +99,20 @@ class Accounts:
     quotas: Quotas = field(default_factory=Quotas)
     revoked: dict[bytes, pb.Revocation] = field(default_factory=dict)  # By the certificate's id.
     disabled_users: dict[str, User] = field(default_factory=dict)  # None of these names is in `users`.
+    # These two are indexes of `revoked`: the time of each name's last removal, and the secrets' ids in hex.
+    removed_ms: dict[str, int] = field(init=False, compare=False, repr=False)
+    withdrawn_secrets: frozenset[str] = field(init=False, compare=False, repr=False)
+
+    def __post_init__(self) -> None:
+        entries = self.revoked.values()
+        removals = sorted((each.removed_ms, each.removed_user) for each in entries if each.removed_user)
+        secrets = frozenset(id.hex() for each in entries for id in each.secret_ids)
+        object.__setattr__(self, "removed_ms", {name: at_ms for at_ms, name in removals})
+        object.__setattr__(self, "withdrawn_secrets", secrets)
+
+    def secrets_of(self, holder: str) -> set[bytes]:
+        """The ids of the secrets that were withdrawn because `holder` may know them."""
+        return {id for each in self.revoked.values() if each.secret_holder == holder for id in each.secret_ids}
 
     @property
     def all_users(self) -> dict[str, User]:
@@ -184,7 +205,7 @@ class Accounts:
                 RejectionCode.TOO_MANY_USERS, f"there would be {count} users, but the limit is {MAX_USERS}"
             )
         changed = replace(self, enabled=self.enabled or saved.enabled, disabled_users=disabled_users)
-        admins, quotas = self._admins(), self.quotas
+        admins, quotas = self.admins(), self.quotas
         for quota in saved.quotas.encode():
             is_limited = quota.user in quotas.users or quota.prefix in quotas.prefixes
             if not is_limited and quota.user not in admins:
@@ -223,8 +244,11 @@ class Accounts:
     def without_quota(self, request: pb.Quota) -> Accounts:
         return replace(self, version=self.version + 1, quotas=self.quotas.without_quota(request))
 
-    def with_revocations(self, request: pb.Revoke, caller: str) -> Accounts:
-        """Revoke certificates for the user `caller`. Returns `self` if all are revoked already."""
+    def with_revocations(self, request: pb.Revoke, caller: str, counts_all: bool = False) -> Accounts:
+        """Revoke certificates for the user `caller`. Returns `self` if all are revoked already.
+
+        Only single certificates count towards the limit, unless it `counts_all` entries, as release 0.17 does.
+        """
         given = request.certificates
         if any(
             len(each.id) != CERTIFICATE_ID_BYTES or each.ByteSize() > MAX_REVOCATION_BYTES for each in given
@@ -235,7 +259,7 @@ class Accounts:
         revoked = {each.id: each for each in given} | self.revoked
         if len(revoked) == len(self.revoked):
             return self
-        if len(revoked) > MAX_REVOCATIONS:
+        if sum(counts_all or is_certificate(each) for each in revoked.values()) > MAX_REVOCATIONS:
             raise AdminRejection(
                 RejectionCode.TOO_LARGE,
                 f"a cluster stores at most {MAX_REVOCATIONS:,} revocations, and has {len(self.revoked):,}: use "
@@ -244,7 +268,7 @@ class Accounts:
         # A token is no way in, because every connection needs a certificate.
         affected = {each.user for each in revoked.values()}
         affected = affected | {caller} if request.caller in revoked else affected - {caller}
-        admins = self._admins()
+        admins = self.admins()
         if self.enabled and not request.force and admins and admins <= affected - set(request.certified):
             raise AdminRejection(
                 RejectionCode.NO_ADMIN,
@@ -264,22 +288,26 @@ class Accounts:
         return self._require_admin(replace(self, version=self.version + 1, enabled=enabled))
 
     def revokes_admin(self, request: pb.AdminRequest) -> bool:
-        """Whether this request takes admin permissions from a caller, who may know the cluster secret."""
+        """Whether this request takes admin permissions or a token from a caller, who may know the secret."""
         try:
             match request.WhichOneof("op"):
                 case "remove_user":
                     after = self.without_user(request.remove_user.name)
                 case "set_user":
                     after = self.with_user(request.set_user)
+                    name = request.set_user.name
+                    had_token = self.enabled and name in self.admins() and self.users[name].has_token
+                    if had_token and after.users[name].verifier != self.users[name].verifier:
+                        return True
                 case "access_control":
                     return self.with_access_control(request.access_control.enabled).enabled and not self.enabled
                 case _:
                     return False
         except AdminRejection:
             return False
-        return bool(self._admins() - after._admins())
+        return bool(self.admins() - after.admins())
 
-    def _admins(self) -> set[str]:
+    def admins(self) -> set[str]:
         return {user.name for user in self.users.values() if user.role is Role.ADMIN}
 
     def _with_users(self, users: dict[str, User]) -> Accounts:
@@ -292,8 +320,8 @@ class Accounts:
 
     def _require_admin(self, changed: Accounts) -> Accounts:
         # After a restore, the holder of the cluster secret may be the only one who can administer the cluster.
-        lacked_admin = self.enabled and not self._admins()
-        if changed.enabled and not changed._admins() and not lacked_admin:
+        lacked_admin = self.enabled and not self.admins()
+        if changed.enabled and not changed.admins() and not lacked_admin:
             raise AdminRejection(
                 RejectionCode.NO_ADMIN,
                 "no user would be an admin: create one first (`shardkv admin user add NAME --role admin`)",
@@ -359,6 +387,11 @@ def _decode_users(messages: Iterable[pb.User]) -> dict[str, User]:
     }
 
 
+def is_certificate(revocation: pb.Revocation) -> bool:
+    """Whether this entry of the revocations names a single certificate."""
+    return not (revocation.removed_user or revocation.secret_ids)
+
+
 def describe_revocation(revocation: pb.Revocation) -> dict[str, str]:
     """A revocation for `admin revoke`."""
     names = ("serial", "issuer", "user", "host")
@@ -374,5 +407,5 @@ def _list_entry(user: User) -> dict[str, object]:
         "role": user.role.value,
         "prefixes": shown,
         **({} if exact == shown else {"escaped_prefixes": exact}),
-        "token": user.verifier is not None,
+        "token": user.has_token,
     }

@@ -84,6 +84,8 @@ def register(edits: Edits, heartbeats: Mapping[int, pb.Heartbeat], known_groups:
             edits.record(f"node {heartbeat.node.address} {what}")
         else:
             node = changed(heartbeat.node, state=known.state, since=known.since)
+            if known.state == pb.Node.REMOVED:
+                node.access, node.certificate = known.access, known.certificate
             if node != known:
                 edits.nodes[id] = node
                 edits.record(f"node {node.address} now has {plural(node.slots, 'slot')} and zone {node.zone!r}")

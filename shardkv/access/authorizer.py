@@ -18,7 +18,7 @@ from typing import Any
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.audit import ADMIN_CALLS, describe, describe_admin, is_access_probe, is_time_probe
-from shardkv.access.callers import authenticate_token, is_disabled, user_of
+from shardkv.access.callers import authenticate_token, user_of
 from shardkv.access.forwarding import admit_forwarded, forwarding_denial
 from shardkv.access.login_advice import login_advice
 from shardkv.access.nodes import node_denial
@@ -190,9 +190,8 @@ class AccessControl:
             return True
         if caller.asserted_certificate in accounts.revoked:
             return False
-        if caller.verifier is None:  # The name in a certificate has no meaning until access control is on.
-            return not accounts.enabled or caller.user in accounts.users
-        return user_of(accounts, caller) is not None
+        # The name in a certificate has no meaning until access control is on.
+        return (caller.verifier is None and not accounts.enabled) or user_of(accounts, caller) is not None
 
     def auth_state(self, caller: Caller) -> tuple[AuthState, str]:
         """The caller's authentication state, and the name under which its connections are counted."""
@@ -293,7 +292,7 @@ class AccessControl:
         if accounts is None or accounts.enabled:
             return ""
         admins = [user for user in accounts.users.values() if user.role is Role.ADMIN]
-        if not admins or any(user.verifier is not None or user.name == caller.user for user in admins):
+        if not admins or any(user.has_token or user == user_of(accounts, caller) for user in admins):
             return ""  # If there is no admin at all, the controller rejects the request.
         names = ", ".join(user.name for user in admins)
         return (
@@ -305,7 +304,7 @@ class AccessControl:
         """Why the caller's role lacks a permission, or an empty string if it has it."""
         user = user_of(accounts, caller)
         if user is None:
-            return login_advice(caller, permission, listener, is_disabled(accounts, caller))
+            return login_advice(accounts, caller, permission, listener)
         if user.role is Role.ADMIN or permission is Permission.USER:
             return ""
         if permission is Permission.ADMIN or permission is Permission.OPERATOR:
@@ -547,13 +546,15 @@ class AccessControl:
 
     # ---- gRPC
 
-    def grpc_caller(self, login: Login | None, address: str, certified: str = "", serial: str = "") -> Caller:
+    def grpc_caller(
+        self, login: Login | None, address: str, certified: str = "", serial: str = "", certified_ms: int = 0
+    ) -> Caller:
         """Identify the caller by the login in its metadata, or else by `certified`, its certificate's user."""
         if login is UNREADABLE_LOGIN:
             # The certificate still names the caller in the audit log, and while access control is off.
             return Caller(address, user=certified, unreadable_login=True, serial=serial)
         if login is None and certified:
-            return Caller(address, user=certified, serial=serial)
+            return Caller(address, user=certified, serial=serial, certified_ms=certified_ms)
         return authenticate_token(self._accounts(), address, login, serial)
 
     def audit_grpc_login(self, connection: str, caller: Caller, login: Login | None) -> bool:

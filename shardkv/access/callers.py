@@ -22,12 +22,20 @@ def is_disabled(accounts: Accounts, caller: Caller) -> bool:
     return user is not None and caller.verifier in (None, user.verifier)
 
 
+def predates_removal(accounts: Accounts, caller: Caller) -> bool:
+    """Whether the caller has logged in with a certificate that may be that of a removed user of its name.
+
+    If a process asserts a user's name, it has made this check itself.
+    """
+    return caller.certified_ms is not None and caller.certified_ms <= accounts.removed_ms.get(caller.user, -1)
+
+
 def user_of(accounts: Accounts, caller: Caller) -> User | None:
     """The user as whom the caller has authenticated, if those credentials are still valid."""
     if caller.unreadable_login:
         return None
     user = accounts.users.get(caller.user) if caller.user else None
-    if user is None:
+    if user is None or predates_removal(accounts, caller):
         return None
     if caller.verifier is not None and caller.verifier != user.verifier:
         return None  # The user has got a new token since the login.

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from shardkv.access.callers import is_disabled, predates_removal
+from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import WRONG_LOGIN, Permission
 from shardkv.wire.security.auth import Caller
+from shardkv.wire.util.text import format_time
 
 LOGIN_HINTS = {  # How to log in, by the name of the listener as in the audit log.
     "main": "use `--user` and `--token-file`, or `login=` in a program",
@@ -13,11 +16,17 @@ LOGIN_HINTS = {  # How to log in, by the name of the listener as in the audit lo
 LOGIN_NOT_UNDERSTOOD = f"this cluster needs a login: {LOGIN_HINTS['grpc']}, once and in exactly this form"
 
 
-def login_advice(caller: Caller, permission: Permission, listener: str, is_disabled: bool = False) -> str:
+def login_advice(accounts: Accounts, caller: Caller, permission: Permission, listener: str) -> str:
     """Explain to an unknown caller what its login lacks, and how to log in at the listener that it used."""
     if caller.unreadable_login:
         return LOGIN_NOT_UNDERSTOOD
-    if is_disabled:
+    if caller.user in accounts.users and predates_removal(accounts, caller):
+        return (
+            f"the certificate may be that of an earlier user {caller.user!r}, who was removed at "
+            f"{format_time(accounts.removed_ms[caller.user])}: get a new one. Unless it is from `shardkv "
+            "certs`, its validity must begin after that time"
+        )
+    if is_disabled(accounts, caller):
         return f"user {caller.user!r} is disabled since a restore: ask an admin for `shardkv admin user enable`"
     if caller.wrong_login or caller.verifier is not None:
         return WRONG_LOGIN

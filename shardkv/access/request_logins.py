@@ -39,7 +39,7 @@ class RequestLogins:
         user = caller.user
         failure = ""
         if accounts.enabled and user_of(accounts, caller) is None:
-            failure = login_advice(caller, Permission.USER, self._listener)
+            failure = login_advice(accounts, caller, Permission.USER, self._listener)
             if login is not None and login.name in accounts.users:  # Any other name may be a misplaced token.
                 user = login.name
         self._record_once(connection, caller, user, has_token, failure)

@@ -8,7 +8,15 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, FindLogin, describe_newer_archive
-from shardkv.admin.restore_settings import NO_ACCOUNTS, accounts_to_restore, restore_retention, restore_users
+from shardkv.admin.restore_settings import (
+    NO_ACCOUNTS,
+    accounts_to_restore,
+    enables_access_control,
+    renew_restored_secret,
+    restore_retention,
+    restore_users,
+    with_recorded_revocations,
+)
 from shardkv.admin.session import Session
 from shardkv.backup.complete_map import query_complete_map
 from shardkv.backup.history.last_holders import HeldRange
@@ -92,6 +100,8 @@ class RestoreRun:
         manifest = point.manifest
         accounts = await read_accounts(store, point, self._warn)
         saved = accounts_to_restore(manifest, accounts, request.is_merging)
+        saved = with_recorded_revocations(saved, self._find_tls())
+        is_newly_enabled = await enables_access_control(session, saved)
         if accounts is not None and request.is_merging:
             report.applied_changes.extend(accounts.applied_changes())
             report.skipped_grants.extend(accounts.skipped_grants())
@@ -116,6 +126,8 @@ class RestoreRun:
         report.keys, report.size = await work.write(
             session.controller, session.dialer, ranges, name, finish, self._warn, prepare=restore_accounts
         )
+        if warning := await renew_restored_secret(session, saved, is_newly_enabled):
+            self._warn(warning)
         return report
 
     async def _warn_of_later_writes(self, timeline: Timeline, point: RestorePoint) -> None:

@@ -19,9 +19,10 @@ from shardkv.admin.unconfirmed import unconfirmed_warning
 from shardkv.backup.manifest import BackupError, Damaged, Manifest
 from shardkv.backup.restoring.restored_accounts import RestoredAccounts
 from shardkv.backup.stores.store import Store
+from shardkv.process.revocation_records import directories_near, read_revocations
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.access.accounts import Accounts
-from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
+from shardkv.shardctrler.access.accounts import Accounts, Role
+from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.sealing import sealed_verifier
@@ -29,8 +30,8 @@ from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.text import plural
 
 LATER_REVOCATIONS = (
-    "revocations made after the backup were not restored, unless a later backup has them: check `shardkv admin "
-    "revoke --list`, and repeat those that are missing"
+    "revocations made after the backup were not restored, unless a later backup or the directory of your "
+    "--tls-ca has them: check `shardkv admin revoke --list`, and repeat those that are missing"
 )
 DISABLED_USERS = (
     "the restored users are DISABLED, because users, tokens and certificates that were withdrawn after "
@@ -76,6 +77,37 @@ def accounts_to_restore(manifest: Manifest, restored: RestoredAccounts | None, i
     return Accounts(enabled=True)  # Access control may have been on.
 
 
+def with_recorded_revocations(saved: Accounts, tls: Tls | None) -> Accounts:
+    """Add the revocations in the directory of the caller's CA, which a backup may lack."""
+    directories = directories_near([tls.ca]) if tls is not None else []
+    recorded = {each.id: each for directory in directories for each in read_revocations(directory)}
+    return replace(saved, revoked=recorded | saved.revoked)
+
+
+async def enables_access_control(session: Session, saved: Accounts) -> bool:
+    """Whether the restore turns access control on. Only an interrupted one leaves it on without an admin."""
+    if not saved.enabled:
+        return False
+    before = await session.controller.users(CONTROLLER_TIMEOUT_SECONDS)
+    has_admin = any(user["role"] == Role.ADMIN.value and "disabled" not in user for user in before["users"])
+    return not (before["enabled"] and has_admin)
+
+
+async def renew_restored_secret(session: Session, saved: Accounts, is_newly_enabled: bool) -> str:
+    """Renew the secret as `access enable` does, or if the old cluster had withdrawn it. Returns a warning.
+
+    This must be the last call of a restore, whose own login may be a copy of that secret.
+    """
+    if not is_newly_enabled and not saved.withdrawn_secrets:
+        return ""
+    only_ids = [] if is_newly_enabled else [bytes.fromhex(id) for id in saved.withdrawn_secrets]
+    try:
+        await session.controller.renew_secret(CONTROLLER_TIMEOUT_SECONDS, is_required=True, only_ids=only_ids)
+    except (BadQuery, AccessDenied, ControllerUnavailable) as error:
+        return f"the old secret keeps an admin's permissions until it is renewed: {error}"
+    return ""
+
+
 async def restore_users(
     session: Session,
     saved: Accounts,
@@ -89,14 +121,16 @@ async def restore_users(
     restored, and one about what is left to do. Raises Failed or BackupError if the cluster must stay closed.
     """
     revocations_done = revocations_warning = users_done = users_warning = ""
-    if saved.revoked:
+    # A withdrawn secret would be renewed at once, and may be the one with which this restore has logged in.
+    revoked = [each for each in saved.revoked.values() if not each.secret_ids]
+    if revoked:
         # The import is late, because it needs the package cryptography.
         from shardkv.admin.revocations import restore_revocations
 
         # Revocations come first, and their failure ends the restore before it opens the cluster. So no revoked
         # certificate ever reads the data.
         revocations_done, revocations_warning = await restore_revocations(
-            session.controller, list(saved.revoked.values()), tls, CONTROLLER_TIMEOUT_SECONDS
+            session.controller, revoked, tls, CONTROLLER_TIMEOUT_SECONDS
         )
     later_changes = LATER_REVOCATIONS if tls is not None else ""
     if saved.users or saved.quotas.encode() or saved.enabled:

@@ -8,6 +8,7 @@ certificate's file, or the name of a node or a user. A name is looked up in the 
     Revoker.choose              selects by name, and skips those of CAs that are not trusted (`issuers.py`)
     request_for                 leaves out those that are already revoked
     send_revocations            sends the request
+    remember_revocations        records them in the CA's directory, for new nodes and restores
 
 A certificate's *holder* is its subject with its alternative names. `keep_newest` spares the newest certificate
 of each named holder, as after a renewal. `certified` in a request lists the users who keep a valid certificate.
@@ -28,9 +29,17 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from shardkv.admin.errors import Failed
 from shardkv.admin.issuers import Issuers, Trust, fetch_issuers
 from shardkv.admin.session import Session
-from shardkv.process.certificates import RECORDS
+from shardkv.admin.unconfirmed import not_enforced
+from shardkv.process.certificates import revocation_of
+from shardkv.process.revocation_records import RECORDS, directories_near, from_description, record_revocations
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Role, describe_revocation
+from shardkv.shardctrler.access.accounts import (
+    FORCE_ADVICE,
+    NO_TOKEN,
+    Role,
+    describe_revocation,
+    is_certificate,
+)
 from shardkv.shardctrler.client import (
     AccessDenied,
     AdminRefused,
@@ -40,7 +49,6 @@ from shardkv.shardctrler.client import (
 )
 from shardkv.wire.security.auth import certificate_id, common_name
 from shardkv.wire.security.certificate_chains import is_authority
-from shardkv.wire.security.certificate_checks import hosts_of
 from shardkv.wire.security.tls import Tls, summarize
 from shardkv.wire.util.text import plural
 
@@ -62,16 +70,8 @@ def read_certificates(file: Path) -> list[Issued]:
     for certificate in x509.load_pem_x509_certificates(file.read_bytes()):
         if is_authority(certificate):
             continue
-        hosts = hosts_of(certificate)
-        shown = summarize(certificate)
-        revocation = pb.Revocation(
-            id=certificate_id(shown),
-            serial=shown["serialNumber"],
-            issuer=certificate.issuer.rfc4514_string(),
-            user=common_name(shown),
-            host=hosts[0] if hosts else "",  # The other hosts are names that all nodes share.
-        )
-        holder = certificate.subject, revocation.host, shown["subjectAltName"]
+        revocation = revocation_of(certificate)
+        holder = certificate.subject, revocation.host, summarize(certificate)["subjectAltName"]
         created = certificate.not_valid_before_utc, file.stat().st_mtime_ns
         found.append(Issued(revocation, holder, created, _can_connect(certificate), certificate))
     return found
@@ -269,15 +269,60 @@ class Revoker:
         self, session: Session, tls: Tls, timeout: float, warn: Callable[[str], None]
     ) -> tuple[list[dict[str, str]], int]:
         """Return descriptions of the newly revoked certificates, and the number that were revoked already."""
-        already_revoked = {each["id"] for each in await list_revocations(session, timeout)}
+        listed = await list_revocations(session, timeout)
+        already_revoked = {each["id"] for each in listed}
         issuers = await fetch_issuers(session, tls, self._paths, timeout)
         choice = self.choose(issuers)
         for warning in choice.warnings:
             warn(warning)
         request, earlier = request_for(choice, already_revoked, self._force)
+        # A caller that revokes its own certificate can send nothing afterwards.
+        is_last_call = any(each.id == _own_certificate(tls) for each in request.certificates)
+        failures = await self._end_tokens(session, timeout) if is_last_call else []
         if warning := await send_revocations(session.controller, request, tls, timeout):
             warn(warning)
+        if not is_last_call:
+            failures = await self._end_tokens(session, timeout)
+        revoked = [*map(from_description, listed), *request.certificates]
+        if warning := remember_revocations([*self._paths, tls.ca], revoked):
+            warn(warning)
+        if failures:
+            raise not_enforced(f"the certificates and tokens are revoked, but {failures[0]}")
         return [describe_revocation(each) for each in request.certificates], earlier
+
+    async def _end_tokens(self, session: Session, timeout: float) -> list[str]:
+        """End the named users' tokens, except after a renewal. Returns the controllers' warnings."""
+        if self._keep_newest or not self._users:
+            return []
+        warnings = []
+        for user in (await session.controller.users(timeout))["users"]:
+            if user["name"] in self._users and user["token"]:
+                change = pb.SetUser(name=user["name"], verifier=NO_TOKEN.encode())
+                _, warning = await session.controller.change(pb.AdminRequest(set_user=change), timeout)
+                warnings.append(warning)
+        return list(filter(None, warnings))
+
+
+def remember_revocations(paths: Iterable[Path], revoked: Collection[pb.Revocation]) -> str:
+    """Record revocations in the CA's directories near these paths. Returns a warning if there is none.
+
+    Raises Failed, BadCertificate.
+    """
+    directories = directories_near(paths)
+    try:
+        for directory in directories:
+            record_revocations(directory, revoked)
+    except OSError as error:
+        raise not_enforced(
+            f"this cluster rejects the certificates, but new nodes would accept them, because {error.filename} "
+            f"cannot be updated ({error.strerror}). Repeat the command once it can"
+        ) from None
+    if directories:
+        return ""
+    return (
+        "no directory of `shardkv certs` has recorded the revocations, so a new node accepts these "
+        "certificates until it has joined. Repeat the command where that directory is, or use --tls-crl"
+    )
 
 
 async def restore_revocations(
@@ -286,7 +331,7 @@ async def restore_revocations(
     """Add the revocations of a backup to the cluster's own. Returns two lines for the operator: what was done,
     and a warning, which may be empty. Raises Failed.
     """
-    count = plural(len(revoked), "revocation")
+    count = plural(sum(map(is_certificate, revoked)), "revocation")
     # This is not forced, because the new cluster may itself use one of the certificates.
     request = pb.Revoke(certificates=revoked, allows_silent=True)
     try:

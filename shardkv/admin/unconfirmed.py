@@ -8,15 +8,19 @@ from shardkv.shardctrler.client import ControllerClient
 NOT_ENFORCED = "NotEnforced"  # The kind of the error.
 
 
+def not_enforced(text: str) -> Failed:
+    """The error of a command that has made its change, while the old access may still work."""
+    return Failed(text, kind=NOT_ENFORCED)
+
+
 def require_enforced(controller: ControllerClient) -> None:
     """Raise Failed if a group may still grant a permission that the client's last change has taken away."""
     if controller.unconfirmed_groups:
         groups = ", ".join(f"group {gid}" for gid in controller.unconfirmed_groups)
-        raise Failed(
+        raise not_enforced(
             f"the change is made, but the old permissions may still work in {groups}, where no majority with a "
             f"leader has confirmed it (not confirmed by {', '.join(controller.unconfirmed)}). `shardkv status` "
-            "shows why. Repeat the command once that is solved",
-            kind=NOT_ENFORCED,
+            "shows why. Repeat the command once that is solved"
         )
 
 

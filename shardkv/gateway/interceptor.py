@@ -164,7 +164,13 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         login = login_in(context.invocation_metadata())
         address = connections.address(peer)
         serial = connections.certificate_serial(peer)
-        sent = login, address, connections.certificate_user(peer), serial
+        sent = (
+            login,
+            address,
+            connections.certificate_user(peer),
+            serial,
+            connections.certificate_issued_ms(peer),
+        )
         caller = access.grpc_caller(*sent)
         if caller.wrong_login and not access.is_open:
             # The user or the token may be so new that this process does not have it yet.

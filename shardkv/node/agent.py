@@ -137,6 +137,7 @@ class NodeAgent:
         self._has_controllers = False  # The node's own controllers have replied to its last heartbeat.
         self._disk_failure = ""  # Why the last orders could not be carried out. Heartbeats report it.
         self.tls_problems: Callable[[], list[str]] = list  # It returns the problems of the node's TLS files.
+        self.credentials: Callable[[], dict[str, object]] = dict  # It returns `Node.access` and `certificate`.
         self._nodes_checksum = checksum_of(stored.nodes)
         self._is_recovering = False  # The controllers' last reply had no orders, as before `rebuild-map`.
         self._lock = asyncio.Lock()  # It serializes the changes of `_stored`.
@@ -371,7 +372,7 @@ class NodeAgent:
         heartbeat = pb.Heartbeat(
             founding=stored.founding.id,
             generation=stored.founding.generation,
-            node=changed(self.node, state=stored.state),
+            node=changed(self.node, state=stored.state, **self.credentials()),
             settings=stored.settings,
             spare_bytes=machine.spare_bytes(),
             failure=self._disk_failure,

@@ -251,6 +251,8 @@ class Supervisor:
         self._users.on_change = on_users
         on_users()
         secrets.on_change.append(listener.recheck)
+        if secrets or certificates is not None:
+            self._agent.credentials = partial(_credentials_for_heartbeat, certificates)
         if options.secret_file is not None:
             secret_file = SecretFile(options.secret_file, secrets)
             self._secret_step = SecretRotation(secrets, secret_file.write, self.dialer).handle
@@ -335,7 +337,9 @@ class Supervisor:
             report = self._agent.report(str(self._options.data)) | own
             for replica in report.replicas:
                 replica.is_paused = is_pause_requested(Path(replica.directory))
-            return ok_reply(ReplicaStatus(node=report, revoked_certificates=len(self._users.revoked)).encode())
+            status = ReplicaStatus(node=report, revoked_certificates=len(self._users.revoked))
+            status.secrets = self._secrets.ids
+            return ok_reply(status.encode())
         if method in NOTICE_CALLS:
             return await self._agent.handle_notice_call(method, payload)
         if method == "node.ready":
@@ -414,6 +418,15 @@ class _DenialAsFailure:
 
     async def close(self) -> None:
         await self._dialer.close()
+
+
+def _credentials_for_heartbeat(certificates: TlsFiles | None) -> dict[str, object]:
+    if certificates is None:
+        return {"access": pb.Node.HELD}
+    from shardkv.process.certificates import revocation_of  # This loads the package cryptography.
+
+    revocation = revocation_of(certificates.presented.certificate)
+    return {"access": pb.Node.HELD, "certificate": revocation.SerializeToString()}
 
 
 def _tls_problems_for_heartbeat(certificates: TlsFiles) -> list[str]:

@@ -21,15 +21,16 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from shardkv.wire.security.auth import NodeName
+from shardkv.process.revocation_records import RECORDS, read_revocations, with_revocations
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.wire.security.auth import BACKDATING_SECONDS, VALIDITY_DAYS, NodeName, certificate_id, common_name
+from shardkv.wire.security.certificate_checks import hosts_of
 from shardkv.wire.security.renewal_advice import AUTHORITY_DAYS as AUTHORITY_DAYS
-from shardkv.wire.security.tls import BadCertificate
+from shardkv.wire.security.tls import BadCertificate, summarize
 from shardkv.wire.util.files import replace_file
 
-VALIDITY_DAYS = 365
-CLOCK_MARGIN = datetime.timedelta(minutes=5)  # Certificates are backdated, because a clock may be behind.
+CLOCK_MARGIN = datetime.timedelta(seconds=BACKDATING_SECONDS)
 AUTHORITY_NAME = "shardkv CA"
-RECORDS = "issued"  # The subdirectory with a copy of each certificate.
 # This subject has no common name, because servers of every release would take that for a user's name.
 _REDIS_PROXY = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, "Redis proxy")])
 
@@ -110,7 +111,7 @@ class Authority:
         names: list[Any] = [_host(host) for host in hosts]
         names.append(x509.UniformResourceIdentifier(name.uri))
         usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        self._sign(to, "node", usages, names)
+        self._sign(to, "node", usages, names, read_revocations(self.directory))
 
     def for_node(self, cluster: str, hosts: Sequence[str]) -> Path:
         """Create a folder with all TLS files of a node, which is named after its first host, and return it."""
@@ -136,7 +137,14 @@ class Authority:
                 return certificate.subject
         raise BadCertificate(f"{self._key} is not the key of any certificate in {self.certificate}")
 
-    def _sign(self, to: Path, subject: str | None, usages: Sequence[Any], names: Sequence[Any]) -> None:
+    def _sign(
+        self,
+        to: Path,
+        subject: str | None,
+        usages: Sequence[Any],
+        names: Sequence[Any],
+        revoked: Sequence[pb.Revocation] = (),
+    ) -> None:
         authority = self.ensure()
         key = ec.generate_private_key(ec.SECP256R1())
         name = _REDIS_PROXY if subject is None else _name(subject)
@@ -150,7 +158,7 @@ class Authority:
             self._record(x509.load_pem_x509_certificate(file.read_bytes()))
         self._record(signed)  # This comes first, so that a crash leaves no certificate without a record.
         _write_key(to.with_name(to.name + ".key"), key)
-        replace_file(file, signed.public_bytes(serialization.Encoding.PEM), 0o644)
+        replace_file(file, with_revocations(signed.public_bytes(serialization.Encoding.PEM), revoked), 0o644)
 
     def _record(self, certificate: x509.Certificate) -> None:
         record = self.directory / RECORDS / f"{certificate.serial_number:X}.pem"
@@ -159,8 +167,20 @@ class Authority:
             replace_file(record, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
 
 
-def _name(common_name: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+def revocation_of(certificate: x509.Certificate) -> pb.Revocation:
+    """The entry that would revoke this certificate."""
+    hosts, shown = hosts_of(certificate), summarize(certificate)
+    return pb.Revocation(
+        id=certificate_id(shown),
+        serial=shown["serialNumber"],
+        issuer=certificate.issuer.rfc4514_string(),
+        user=common_name(shown),
+        host=hosts[0] if hosts else "",  # The other hosts are names that all nodes share.
+    )
+
+
+def _name(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
 def _builder(subject: x509.Name, key: Any, issuer_name: x509.Name, authority: Any, days: int) -> Any:
@@ -172,12 +192,17 @@ def _builder(subject: x509.Name, key: Any, issuer_name: x509.Name, authority: An
         .subject_name(subject)
         .issuer_name(issuer_name)
         .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
+        .serial_number(_serial_number(now))
         .not_valid_before(now - CLOCK_MARGIN)
         .not_valid_after(now + datetime.timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(issuer, critical=False)
     )
+
+
+def _serial_number(now: datetime.datetime) -> int:
+    """A random number that ends in the milliseconds of `now`, from which `issued_ms` gets them."""
+    return x509.random_serial_number() // 1000 * 1000 + now.microsecond // 1000
 
 
 def _ca_key_usage() -> Any:

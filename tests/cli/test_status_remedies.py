@@ -656,6 +656,21 @@ async def a_process_accepts_a_guessable_secret(operator: Operator) -> None:
     await operator.follow(await operator.wait_for_problem(ProblemKind.GUESSABLE_SECRET))
 
 
+@scenario_for(ProblemKind.WITHDRAWN_SECRET)
+async def a_process_accepts_a_withdrawn_secret(operator: Operator) -> None:
+    """`tests/cluster/test_withdrawn_credentials.py` has real secrets, which the controllers renew unasked."""
+    lacks = ["renewed secret"]
+
+    async def renew() -> bytes:
+        lacks.clear()
+        return ok_reply(b"")
+
+    for controller in operator.world.of(0):
+        controller.server.host.renew_secret = renew
+    operator.add_status_fields(operator.of(1, 1), lacks=lambda: list(lacks))
+    await operator.follow(await operator.wait_for_problem(ProblemKind.WITHDRAWN_SECRET))
+
+
 @scenario_for(ProblemKind.OLD_USERS, users=True)
 async def a_replica_misses_a_change_of_the_users(operator: Operator) -> None:
     replica = operator.of(1, 1)

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 import uvloop
-from cryptography import x509
 
 from shardkv.access import request_logins
 from shardkv.access.authorizer import AccessControl
@@ -314,7 +313,7 @@ def test_the_serial_number_of_revoke_or_openssl_finds_the_uses_of_that_certifica
 
     async def scenario(replica):
         for number, name in ((0xABC0, "shop"), (0xABC, "app")):  # OpenSSL writes the second one as 0ABC.
-            monkeypatch.setattr(x509, "random_serial_number", lambda number=number: number)
+            monkeypatch.setattr(certificates, "_serial_number", lambda _, number=number: number)
             tls, _ = replica.certify(name)
             assert await replica.stream(tls)() is Code.OK
 

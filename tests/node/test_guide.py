@@ -111,8 +111,10 @@ def test_the_guide_leads_to_a_cluster_that_grows_shrinks_and_repairs_itself(tmp_
         assert [node["used_slots"] for node in status["nodes"]] == [1, 1, 1, 2, 1]
 
         shown = admin(f"{retire}shardkv admin node list")
-        assert "is decommissioned" in shown and "revoked 1" in shown and shown.count(" active ") == 4, shown
-        assert "once it is decommissioned" not in shown
+        assert "is decommissioned" in shown and "found 1 revoked" in shown and shown.count(" active ") == 4, (
+            shown
+        )
+        assert "its certificate is revoked" in shown
         wait_until_settled(1, 2, 3, 4)
         machines.kill(0)
         wait_for_writes()
@@ -249,7 +251,7 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         revoke = re.search("`(shardkv admin revoke .*?)`", shown)[1]
         assert revoke in blocks("Add and retire")[1].splitlines()
         shown = admin(f"{blocks('Schedule backups', 'backups')[0]}\n{revoke}")  # No backup has the revocations.
-        assert "revoked 2 certificates" in shown and "is complete" in shown, shown
+        assert "revoked 1 certificate, and found 1" in shown and "is complete" in shown, shown
         assert_cannot_rejoin()
 
         # The archiver has followed the cluster, and finds it again after a restart.

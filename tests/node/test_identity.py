@@ -117,8 +117,14 @@ def test_a_renewal_of_the_secret_waits_for_a_dead_node_or_its_decommission():
         refused = " ".join(nodes.run("admin access renew-secret").stderr.split())
         assert "would be locked out" in refused and Path("secret-0").read_text() == secret
 
-        assert not nodes.run(f"{refused.split('`')[1].removeprefix('shardkv ')} --wait").exit_code
-        assert not (result := nodes.run("admin access renew-secret")).exit_code, result.output
+        # The command's own copy of the secret stops working while it waits.
+        decommission = f"{refused.split('`')[1].removeprefix('shardkv ')} --wait --controllers {nodes.join}"
+        assert (
+            "the cluster has a new secret" in (result := run(f"{decommission} --secret-file secret-3")).stdout
+        ), result.output
+        assert (
+            "the cluster has a new secret" in (result := run(f"{decommission} --secret-file secret-0")).stdout
+        ), result.output
         assert secret.strip() not in Path("secret-0").read_text()
         with pytest.raises(ShardKVError, match="copy that file from a machine that has the new one"):
             nodes.enter_context(ShardClerk(nodes.addresses, login=Operator(secret.strip()))).get("k")

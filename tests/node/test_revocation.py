@@ -126,7 +126,10 @@ def test_a_retired_node_cannot_rejoin_with_its_overwritten_certificate(tmp_path,
         broken.write_bytes(intact)
 
         advice = succeed(f"admin node decommission {RETIRED} --wait {admin}").split("`")[1]
-        assert "revoked 2 certificates" in succeed(f"{advice.removeprefix('shardkv ')} {admin}")
+        assert len(json.loads(Path("pki/revoked.json").read_text())) == 1
+        assert "revoked 1 certificate, and found 1 revoked" in succeed(
+            f"{advice.removeprefix('shardkv ')} {admin}"
+        )
         assert "2 revoked already" in succeed(f"{advice.removeprefix('shardkv ')} {admin}")
         stop(retired)
         before = rejections("data")

@@ -153,7 +153,7 @@ def run_revoker(shell, paths, revoked=(), warning=""):
     Returns the new revocations, the number of earlier ones, and the warnings.
     """
     session = admin_session(
-        users=lambda _: {"revoked": revoked}, change=lambda *_: (1, warning), last_address="c:1"
+        users=lambda _: {"revoked": revoked, "users": []}, change=lambda *_: (1, warning), last_address="c:1"
     )
     session.dialer = Scripted(gone)  # Without the controllers' status, the CAs of the shell count.
     revoker, warnings = Revoker(paths, nodes=[], users=["app"], keep_newest=False, force=False), []
@@ -166,13 +166,16 @@ def test_a_given_file_and_a_named_user_of_a_directory_are_revoked_once(tmp_path)
     pki = shell.pki("pki", ROOT, new_user(ROOT, "app"), new_user(ROOT, "spared"))
     paths = [pki, shell.file(new_user(ROOT, "ada"))]
     (app, ada), earlier, warnings = run_revoker(shell, paths)
-    assert (app["user"], ada["user"], earlier, warnings) == ("app", "ada", 0, [])
+    assert (app["user"], ada["user"], earlier) == ("app", "ada", 0)
+    assert ["no directory of `shardkv certs`" in each for each in warnings] == [True]
+    (pki / "issued").mkdir()
     assert run_revoker(shell, paths, revoked=[app]) == ([ada], 1, [])
 
 
 def test_revoke_shows_its_own_warning_and_that_of_the_controllers(tmp_path):
     shell = Shell(tmp_path, servers=None)
     pki = shell.pki("pki", ROOT, new_user(ROOT, "app"), new_user(STAGING, "app"))
+    (pki / "issued").mkdir()
     _, _, (own, theirs) = run_revoker(shell, [pki], warning="a replica is silent")
     assert "which this command skips" in own and theirs == "a replica is silent"
 

@@ -54,6 +54,7 @@ from shardkv.wire.security.auth import (
     common_name,
     common_names,
     is_valid_for,
+    issued_ms,
     may_assert_users,
     node_names_in,
     serial_number,
@@ -508,7 +509,8 @@ class Authenticator:
             return _reject(
                 f"the caller's certificate names {len(names)} users: it must have one common name", DENIED
             )
-        caller = Caller(channel.peer, user=common_name(channel.certificate))
+        user = common_name(channel.certificate)
+        caller = Caller(channel.peer, user=user, certified_ms=issued_ms(channel.certificate) if user else None)
         match hello.kind:
             case LoginKind.ANONYMOUS if hello.name:  # Another process asserts this user's name.
                 caller = Caller(channel.peer, user=hello.name, asserted_certificate=hello.key)

@@ -42,7 +42,15 @@ from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.ready_connection import ReadyConnection
 from shardkv.wire.rpc.server_stream import ServerMessageHandler, ServerStream
 from shardkv.wire.rpc.stream import MAGIC, hello_size
-from shardkv.wire.security.auth import Audit, Authorizer, AuthState, certificate_id, common_name, serial_number
+from shardkv.wire.security.auth import (
+    Audit,
+    Authorizer,
+    AuthState,
+    certificate_id,
+    common_name,
+    issued_ms,
+    serial_number,
+)
 from shardkv.wire.util import ready_probe
 from shardkv.wire.util.platform import name_unix_socket, unix_peer_name
 
@@ -285,6 +293,7 @@ class _ClientCertificate(NamedTuple):
     user: str = ""
     id: bytes = b""
     serial: str = ""
+    issued_ms: int = 0
 
 
 _NO_CERTIFICATE = _ClientCertificate()
@@ -332,7 +341,10 @@ class GrpcConnections:
         if inbound.transport is not None:
             certificate = inbound.transport.get_extra_info("peercert")
             self._certificates[name] = _ClientCertificate(
-                common_name(certificate), certificate_id(certificate), serial_number(certificate)
+                common_name(certificate),
+                certificate_id(certificate),
+                serial_number(certificate),
+                issued_ms(certificate),
             )
         return name
 
@@ -357,6 +369,10 @@ class GrpcConnections:
     def certificate_serial(self, peer: str) -> str:
         """Return the serial number of the client's certificate, or "" if there is none."""
         return self._certificates.get(unix_peer_name(peer), _NO_CERTIFICATE).serial
+
+    def certificate_issued_ms(self, peer: str) -> int:
+        """Return the `issued_ms` of the client's certificate."""
+        return self._certificates.get(unix_peer_name(peer), _NO_CERTIFICATE).issued_ms
 
     def set_audited(self, peer: str) -> None:
         """Record that the audit log has a login on this connection."""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum
 from hashlib import blake2b
+from ssl import cert_time_to_seconds
 from typing import Any, Protocol
 
 from shardkv.wire.calls import Code, reject
@@ -24,6 +25,8 @@ MAX_USER_NAME_LENGTH = 128  # The limit is in characters.
 # The size limit of a secret file.
 SECRET_FILE_BYTES = 16 << 10
 CERTIFICATE_ID_BYTES = 16
+VALIDITY_DAYS = 365  # The lifetime of the certificates of `shardkv certs`.
+BACKDATING_SECONDS = 300  # They are valid from this long before their creation, because a clock may be behind.
 LOGIN = "login"  # The method name of the record that contains the client's proof.
 PROCESS_NAME_PREFIX = "replica "  # In the audit log, the names of the cluster's processes begin with this.
 # In the audit log, a login is one of these two, or `LOGIN` if it uses a token or the secret.
@@ -205,6 +208,20 @@ def serial_number(certificate: Mapping[str, Any] | None) -> str:
     return f"{int(serial, 16):X}" if serial else ""  # OpenSSL may have added a leading zero.
 
 
+def issued_ms(certificate: Mapping[str, Any] | None) -> int:
+    """The earliest Unix time at which a certificate can have been issued, or 0 if there is none.
+
+    Most CAs backdate certificates by an unknown time. Those of `shardkv certs` are recognized by their exact
+    lifetime. Their dates have whole seconds, so their serial numbers end in the milliseconds.
+    """
+    if not certificate or "notBefore" not in certificate:
+        return 0
+    start, end = (cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
+    if end - start != BACKDATING_SECONDS + VALIDITY_DAYS * 86_400:
+        return 1000 * start
+    return 1000 * (start + BACKDATING_SECONDS) + int(certificate["serialNumber"], 16) % 1000
+
+
 def is_valid_for(certificate: Mapping[str, Any] | None, member: Member) -> bool:
     return any(name.covers(member) for name in node_names_in(certificate))
 
@@ -260,6 +277,8 @@ class Caller:
     wrong_login: bool = False  # True if a gRPC or HTTP request had a name and a token that do not match.
     # If another process has asserted the user's name, this is the id of the user's certificate.
     asserted_certificate: bytes | None = None
+    # If the user has logged in with the certificate of this connection, this is its `issued_ms`.
+    certified_ms: int | None = None
     # True if a gRPC call had a login that is not understood. Access control rejects it, whatever `user` is.
     unreadable_login: bool = False
     # These two are only for the audit log. The serial number is that of the connection's certificate.

@@ -5,13 +5,16 @@ files are half written, or if peers would reject them (`certificate_checks.py`),
 the status and the audit log report the problem.
 
 A server also rejects the certificates that its cluster has revoked (`TlsFiles.revoke`). That check ends the
-handshake itself, so it covers both directions and every protocol, before any login.
+handshake itself, so it covers both directions and every protocol, before any login. The file of its own
+certificate may list some of them, which it then rejects from its start. `shardkv/process/revocation_records.py`
+writes that list.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -57,6 +60,9 @@ MAX_DIALLED_HOSTS = 32
 # A status names the trusted CAs only if there are at most this many.
 MAX_REPORTED_AUTHORITIES = 32
 
+REVOKED_PREFIX = b"# revoked: "  # In a certificate's file, the id of a revoked certificate follows this.
+
+_REVOKED_LINE = re.compile(REVOKED_PREFIX + rb"([0-9a-f]{32})")
 _CRL_BEGIN = b"-----BEGIN X509 CRL-----"
 
 
@@ -74,6 +80,7 @@ class _Loaded:
     expiries: list[Expiry]
     crl: bytes  # The content of the revocation list, by which a reload notices that it has changed.
     authorities: dict[str, str]  # See `Certificates.authorities`.
+    revoked: set[bytes]  # The ids that the certificate's file lists.
 
 
 class _CheckedConnection(ObservedConnection):
@@ -131,6 +138,7 @@ class TlsFiles:
             self._on_problem,
             self._truncation_seconds,
         )
+        self.revoke(self._loaded.revoked)
         # A login may be bound to these certificates: the current one and, after a reload, the previous one.
         self.certificate_hashes: tuple[bytes, ...] = (self._loaded.certificate_hash,)
         self._woken = asyncio.Event()  # `wake` sets this.
@@ -250,7 +258,7 @@ class TlsFiles:
         self._expiry_warnings.reset()
         log.info("reloaded the TLS files")
         self._audit_reload(True, "")
-        if self._loaded.crl != replaced.crl:
+        if self.revoke(self._loaded.revoked) or self._loaded.crl != replaced.crl:
             self.on_revocations()
 
     def _on_problem(self, problem: str) -> None:
@@ -349,7 +357,16 @@ def _load(tls: Tls, connection_class: type[ssl.SSLObject]) -> _Loaded:
         expiries=_chain_expiries(chain) + list_expiries,
         crl=_read_crl(tls.crl),
         authorities=authorities if len(authorities) <= MAX_REPORTED_AUTHORITIES else {},
+        revoked=_listed_revocations(tls.cert),
     )
+
+
+def _listed_revocations(path: Path) -> set[bytes]:
+    """Raises BadCertificate."""
+    try:
+        return {bytes.fromhex(id.decode()) for id in _REVOKED_LINE.findall(path.read_bytes())}
+    except OSError as error:
+        raise BadCertificate(f"certificate {path}: {error}") from None
 
 
 def _chain_expiries(chain: Sequence[Certificate]) -> list[Expiry]:

@@ -36,7 +36,7 @@ from shardkv.backup.manifest import Damaged, Missing
 from shardkv.backup.restoring.restore_point import RestorePoint
 from shardkv.backup.stores.store import Store
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access.accounts import Accounts, Role, User
+from shardkv.shardctrler.access.accounts import Accounts, Role, User, is_certificate
 from shardkv.wire.security.secrets import Verifier
 from shardkv.wire.util.key_text import escape_key
 
@@ -107,10 +107,12 @@ class RestoredAccounts:
             if _has_more_permissions(before, than=user):
                 changes.append(f"user {name!r} is restricted to {_describe_permissions(user)}")
             if user.verifier != before.verifier:
-                fate = "replaced" if user.verifier else "removed"
+                fate = "replaced" if user.has_token else "removed"
                 changes.append(f"the token of user {name!r} is {fate}")
         for id in sorted(self._revoked.keys() - self._base.revoked.keys()):
             revocation = self._revoked[id]
+            if not is_certificate(revocation):
+                continue
             changes.append(
                 f"certificate {revocation.serial} of {revocation.host or revocation.user} is revoked"
             )

@@ -144,6 +144,7 @@ def certs(
     your own CA.
 
     Renewing invalidates nothing. DIRECTORY/issued keeps a copy of each certificate for `shardkv admin revoke`.
+    That command keeps DIRECTORY/revoked.json, which the file of each server's certificate repeats.
 
     A node's certificate, and any other without --group, --client, --redis or --http, is valid for every
     process of the cluster: anyone with its key can pose as any of them.

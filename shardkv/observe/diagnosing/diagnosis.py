@@ -86,6 +86,12 @@ EXPOSURES = {
         "accepts a secret that is easy to guess, and the secret grants admin permissions: "
         "replace it with `shardkv admin access renew-secret`",
     ),
+    "renewed secret": Problem(
+        ProblemKind.WITHDRAWN_SECRET,
+        "still accepts a secret that a former admin or node may know, and the secret grants admin "
+        "permissions. The controllers renew it once all nodes reply. To learn what is missing, run `shardkv "
+        "admin access renew-secret`",
+    ),
 }
 
 
@@ -341,7 +347,7 @@ def _login_problem(overview: Overview, address: str, text: str) -> str:
 
 
 def _exposed_processes(overview: Overview) -> list[Problem]:
-    """One problem for each protection that some processes lack: TLS, access control, or a strong secret."""
+    """One problem for each protection that some processes lack: TLS, access control, or a safe secret."""
     lacking: dict[str, list[str]] = {}
     awaits_rebuild = overview.has_nodes and overview.awaits_rebuild
     for gid, _, replicas in _named_groups(overview):

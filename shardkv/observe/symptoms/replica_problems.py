@@ -55,6 +55,7 @@ class ProblemKind(StrEnum):
     DISK_LOST = auto()
     GIVEN_UP = auto()
     GUESSABLE_SECRET = auto()
+    WITHDRAWN_SECRET = auto()
     LOGIN = auto()
     LOOKUP = auto()
     LOST_GROUP = auto()

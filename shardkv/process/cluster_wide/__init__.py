@@ -8,5 +8,6 @@ the reply waits until the processes enforce it. Begin with `preflight.py`:
     users_wait.py           the wait after a change of the users
     process_list.py         lists the processes, and asks them all for their status
     secret_renewal.py       rotates the cluster's secret at all processes
+    lingering_access.py     retries that rotation, and ends the access of decommissioned nodes
     problem_metrics.py      exports the problems that `shardkv status` lists
 """

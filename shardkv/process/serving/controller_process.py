@@ -16,6 +16,7 @@ from shardkv.gateway.health import CONTROLLER
 from shardkv.observe.collecting.backup_times import BackupTimes, inherit_from_peers
 from shardkv.observe.collecting.controller_view import ControllerView
 from shardkv.observe.exporting.metrics import backup_metrics, placement_metrics
+from shardkv.process.cluster_wide.lingering_access import LingeringAccess
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.cluster_wide.problem_metrics import ProblemExporter
 from shardkv.process.cluster_wide.secret_renewal import renew
@@ -77,6 +78,7 @@ class ControllerProcess(ServerProcess):
         self._preflight = PreflightChecks(server, server.outward_dialer, self._view.overview)
         self._export_metrics()
         self._tasks.append(asyncio.create_task(self._prefetch_hosts()))
+        self._tasks.append(asyncio.create_task(LingeringAccess(server, resources.dialer).run()))
 
         self._frontend = Frontend(
             resources,

@@ -130,6 +130,9 @@ class ServerProcess:
         lacks = self._frontend.missing_protections()
         if secrets.any_guessable:
             lacks.append("strong secret")
+        accounts = self._authorizer.accounts
+        if accounts is not None and accounts.withdrawn_secrets.intersection(secrets.ids):
+            lacks.append("renewed secret")
         status = ReplicaStatus(
             cluster=self._resources.options.cluster,
             knows_processes=self._authorizer.authenticates_processes,
