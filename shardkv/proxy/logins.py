@@ -184,6 +184,11 @@ class Logins(Generic[C]):
         """Whether access control was off at the last check."""
         return self._is_verified(None)
 
+    @property
+    def is_login_required(self) -> bool:
+        """Whether access control was on at the last check. Before the first verdict, neither property holds."""
+        return None in self._rejected_at
+
     def _is_accepted_since(self, login: Login | None, checks_before: int) -> bool:
         return login in self._clerks and self._clerks[login].accepted_in > checks_before
 

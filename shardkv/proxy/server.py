@@ -105,7 +105,8 @@ class Proxy(ABC, Generic[C]):
 
     async def machine_denial(self, inbound: Inbound) -> str:
         """Why a client that is about to be admitted is rejected for its address, or "" if it is not."""
-        if self.needs_login(inbound):
+        # While access control is on, a background task repeats the check, so that no login waits for it.
+        if self.needs_login(inbound) and not self._logins.is_login_required:
             await self._logins.confirm(None)
         return other_machine_denial(inbound.address, HOW_TO_OPEN) if self.rejects_machine(inbound) else ""
 

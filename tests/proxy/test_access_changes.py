@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.http.proxy import HttpProxy
+from shardkv.proxy.logins import OPTIONS, Logins
 from shardkv.proxy.probe import ClusterProbe, Verdict
 from shardkv.resp.proxy import RedisProxy
 from shardkv.testing import ThrowawayCluster
@@ -106,6 +107,23 @@ def test_other_machines_are_served_only_while_access_control_is_on(run):
                 await asyncio.sleep(0.1)
             while await other.http("/v1/kv/k", login) != 403:
                 await asyncio.sleep(0.1)
+
+    run(scenario)
+
+
+def test_a_known_user_on_another_machine_waits_for_no_check(run, monkeypatch):
+    async def hang(probe, dialer):
+        await asyncio.Event().wait()
+
+    async def scenario(site):
+        login = "eve:" + await site.admin("user add eve --role read-only")
+        await site.admin("access enable")
+        assert await (await site.connect(THERE)).http("/v1/kv/k", login) == 404
+        monkeypatch.setattr(ClusterProbe, "ask", hang)
+        monkeypatch.setattr(Logins.confirm, "__defaults__", (None,))  # It now waits without a limit.
+        monkeypatch.setitem(vars(OPTIONS), "cache_seconds", -1)
+        async with asyncio.timeout(30):
+            assert await (await site.connect(THERE)).http("/v1/kv/k", login) == 404
 
     run(scenario)
 
