@@ -367,6 +367,7 @@ class Session:
         return OK
 
     async def _script(self, arguments: list[bytes]) -> Reply:
+        self._require_clerk()  # All clients of the proxy share the loaded scripts.
         match arguments[0].upper(), arguments[1:]:
             case b"LOAD", [text]:
                 return load(text)

@@ -98,6 +98,7 @@ def test_other_machines_are_served_only_while_access_control_is_on(run):
         await site.admin("access enable")
         other = await site.connect(THERE)
         assert (await other.redis("GET", "k"), await other.http("/v1/kv/k")) == ("-NOAUTH", 401)
+        assert await other.redis("SCRIPT", "EXISTS", "name") == "-NOAUTH"
         assert (await other.redis("AUTH", login), await other.http("/v1/kv/k", login)) == ("+OK", 404)
         assert await other.redis("GET", "k") == "$-1"
 
