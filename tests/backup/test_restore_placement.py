@@ -41,7 +41,7 @@ def random_pairs(count, size, prefix=b""):
 
 def test_random_values_take_their_own_size():
     slices = slices_of(random_pairs(100, 1000))
-    assert len(slices) == 6
+    assert [each.start for each in slices] == [b"", b"002", b"004", b"006", b"008"], "none is a whole key"
     assert sum(each.min_bytes for each in slices) == pytest.approx(101_000, rel=0.02)
     assert all(each.min_bytes == each.max_bytes for each in slices)
 
@@ -68,15 +68,15 @@ def test_ttls_take_space_too():
 
 
 def test_each_slice_has_data_and_lies_within_one_shard():
-    slices = slices_of(random_pairs(30, 1000), boundaries=[b"0005", b"a"])
-    assert [each.start for each in slices] == [b"", b"0005", b"0022"]
+    slices = slices_of(random_pairs(40, 1000), boundaries=[b"0005", b"a"])
+    assert [each.start for each in slices] == [b"", b"0005", b"003"]
 
 
 @pytest.mark.parametrize(
     ("shared_bytes", "count"), [(MAX_SPLIT_KEY_BYTES - 4, 3), (MAX_SPLIT_KEY_BYTES - 3, 1)]
 )
 def test_a_slice_begins_at_a_key_that_the_map_accepts(shared_bytes, count):
-    slices = slices_of(random_pairs(10, 0, prefix=b"k" * shared_bytes))
+    slices = slices_of([(key + b"/", b"") for key, _ in random_pairs(10, 0, prefix=b"k" * shared_bytes)])
     assert len(slices) == count and max(len(each.start) for each in slices) <= MAX_SPLIT_KEY_BYTES
 
 
