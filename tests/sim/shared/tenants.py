@@ -20,7 +20,7 @@ from tests.sim.shared.redis_door import RedisDoor
 
 
 class Tenant(Door):
-    """security.md: "A change to users, quotas or revocations also applies to open connections"."""
+    """security.md: "applies to open connections, watches and waiters too"."""
 
     def __init__(self, run: Run, users: Users, front_end: object) -> None:
         name = type(self).__name__
