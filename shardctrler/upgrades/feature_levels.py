@@ -49,10 +49,14 @@ class LevelUpgrader:
         floor: int,
         level: Callable[[], int],
         propose: Callable[[int], Awaitable[object]],
+        prepare: Callable[[int], Awaitable[list[str]]] | None = None,
     ) -> None:
-        """`gid` is 0 for the controllers. `level` returns the applied level, and `propose` commits a higher."""
+        """`gid` is 0 for the controllers. `level` returns the applied level, and `propose` commits a higher.
+
+        `prepare` runs before the poll for a rise, and describes what else rules out that level.
+        """
         self._replica, self._dialer, self._gid = replica, dialer, gid
-        self._level, self._propose = level, propose
+        self._level, self._propose, self._prepare = level, propose, prepare
         self.floor = floor
         self._goal = floor
         self._obstacles: list[str] = []  # What has ruled out the goal in the last poll.
@@ -90,7 +94,8 @@ class LevelUpgrader:
         self._replica.check_leader()
         if self._level() >= level:
             return []
-        obstacles = await self._find_obstacles(level, may_skip)
+        obstacles = await self._prepare(level) if self._prepare else []
+        obstacles = obstacles or await self.find_obstacles(level, may_skip)
         if not obstacles and self._level() < level:
             await self._propose(level)
             log.info("the replicas use level %d of their state from now on", level)
@@ -124,7 +129,8 @@ class LevelUpgrader:
                 backoff = next_delay(backoff, BACKOFF_SECONDS)
         self._obstacles = []
 
-    async def _find_obstacles(self, level: int, may_skip: bool) -> list[str]:
+    async def find_obstacles(self, level: int, may_skip: bool) -> list[str]:
+        """Poll the members, and describe those that rule out this level."""
         poll = await self._poll()
         members = self._replica.members.everyone()
         has_replied = {int(node): poll.get(address) is not None for node, address in members}

@@ -24,6 +24,7 @@ The work in the background:
     apply_prefetch.py         caches what committed entries will read; `range_prefetch.py` does so for ranges
     space.py                  frees disk space when it is low
     feature_levels.py         raises the group's feature level
+    marked_values.py          finds the values that the rise to level 6 must protect
 
 The calls of operators and controllers:
 

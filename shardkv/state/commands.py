@@ -4,7 +4,7 @@ A command is a kind (u8), followed by:
 
     FRAME         the leader's limit for values (u32), so that all replicas agree on an append; the frame
     CHECK         its id (16 bytes)
-    RAISE_LEVEL   the new feature level (u8)
+    RAISE_LEVEL   the new feature level (u8); if values need escaping, their number (u32) and their keys
     SKIP_TOKENS   a `Skip` (u8), or nothing below `Feature.CLUSTER_TIME`
     READ_SNAPSHOT a request for a read snapshot (`wire/kv/snapshots.py`)
     TRIM_CHANGES  the size that the change log may keep (u64)
@@ -19,9 +19,11 @@ A message gets one more field (`pb.Elapsed`). Code that only inspects a log can 
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from enum import Enum
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.wire.kv.transactions import pack_strings, unpack_strings
 
 # These numbers are stored in logs. The function that encodes each kind says what it means.
 FRAME, LEARN, INSTALL, FREEZE, RELEASE, BEGIN, CLAIMED, CHECK = 1, 2, 3, 4, 5, 6, 7, 8
@@ -35,6 +37,7 @@ FRAME_HEADER = struct.Struct("<BI")
 TABLE_HEADER = struct.Struct("<BI")
 HAS_ELAPSED = 1 << 31
 ELAPSED = struct.Struct("<H")
+LEVEL_AND_COUNT = struct.Struct("<BI")
 PROTOBUF_KINDS = frozenset((*range(LEARN, TICK + 1), WITH_TABLE, HALT)) - {CHECK, RAISE_LEVEL}
 
 
@@ -204,9 +207,19 @@ def restore_chunk(encoded: bytes) -> bytes:
     return bytes([RESTORE_CHUNK]) + encoded
 
 
-def raise_level(level: int) -> bytes:
-    """Raise the group's feature level. `shardctrler/upgrades/feature_levels.py` decides when."""
-    return bytes([RAISE_LEVEL, level])
+def raise_level(level: int, marked_keys: Sequence[bytes] = ()) -> bytes:
+    """Raise the group's feature level, and escape the values of these keys (`server/marked_values.py`)."""
+    if not marked_keys:
+        return bytes([RAISE_LEVEL, level])
+    return bytes([RAISE_LEVEL]) + LEVEL_AND_COUNT.pack(level, len(marked_keys)) + pack_strings(marked_keys)
+
+
+def unpack_rise(body: bytes) -> tuple[int, list[bytes]]:
+    """The arguments of `raise_level`, given the command without its kind."""
+    if len(body) == 1:
+        return body[0], []
+    level, count = LEVEL_AND_COUNT.unpack_from(body)
+    return level, unpack_strings(body, count, LEVEL_AND_COUNT.size, len(body))
 
 
 def skip_tokens(skip: Skip = Skip.BY_OWN_CLOCK) -> bytes:

@@ -18,6 +18,7 @@ from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, RestoreLock, State
 from shardkv.wire.calls import Code, parse_reply
+from shardkv.wire.kv.features import FLOOR
 from tests.doubles import replica_double
 from tests.server.migration_sources import request_from
 from tests.server.scripted_migration import Target, changes, not_ready
@@ -101,7 +102,9 @@ LAST_PULL = request_from(Cursor(JOURNAL)).SerializeToString()
 
 @in_virtual_time
 async def test_a_follower_redirects_only_the_pulls_of_the_journal():
-    service = service_for(Source().machine, is_leader=False, leader_address="a:2")
+    group = Source()
+    group.apply([commands.raise_level(FLOOR)])
+    service = service_for(group.machine, is_leader=False, leader_address="a:2")
     code, _ = parse_reply(await service.pull(request_from(Cursor(DATA)).SerializeToString()))
     assert code is Code.OK
     assert parse_reply(await service.pull(LAST_PULL)) == (Code.NOT_LEADER, b"a:2")

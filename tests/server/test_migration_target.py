@@ -10,10 +10,9 @@ import pytest
 
 from shardkv.server.migration.copy_progress import MIN_RATE_CHUNKS
 from shardkv.server.migration.options import DEFAULT_OPTIONS
-from shardkv.shardctrler.shard_map import Change, Retention
 from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, State
-from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.status import LEASE_SECONDS
 from tests.server.scripted_migration import (
     COMMIT_MS,
@@ -29,7 +28,7 @@ from tests.server.scripted_migration import (
     table,
 )
 from tests.sim.environment.virtual_time import in_virtual_time
-from tests.state.one_machine import ONE, TWO, learn
+from tests.state.one_machine import ONE, TWO
 
 EPOCH = 2  # The configuration in which the first shard moves.
 # A stall shows in the status at once.
@@ -355,19 +354,3 @@ async def test_a_shard_shows_no_progress_from_the_moment_when_it_is_served():
         target.on_applied = lambda: shown.append((target.descriptor().state, "copied_bytes" in target.status()))
         await target.copy(page(0), changes(1, final=True))
         assert shown == [(State.PULLING, False), (State.PULLING, True), *[(State.SERVING, False)] * 2]
-
-
-# ---- Retention rules at a new group
-
-RULE, BELOW_VERSIONS = Retention((b"a/",), 60, 1 << 20), Feature.VERSIONS.level - 1
-
-
-@in_virtual_time
-async def test_a_rule_that_was_ignored_is_logged_once_more_when_the_level_allows_it():
-    async with Target(level=BELOW_VERSIONS) as target:
-        target.apply(learn(Change(2, retention=RULE)))
-        await asyncio.sleep(1.0)
-        assert not target.proposals
-        target.apply(commands.raise_level(Feature.VERSIONS.level))
-        await asyncio.sleep(1.0)
-        assert target.machine.change_log.is_on and len(target.proposals) == 1

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 
-from shardkv import ChangesLost
 from shardkv.admin.levels import raise_levels
 from shardkv.admin.retention import describe_change_logs
 from shardkv.admin.session import Session
 from shardkv.client.watches.manager import OPTIONS
+from shardkv.server.migration.tasks import LeaderTasks
 from tests.server.feature_levels import supporting
 from tests.server.retained_changes import machines, restart_without_buffers, retain, synced_token
 from tests.sim.world import World, in_world
@@ -57,29 +58,38 @@ async def run_raise_level(world: World) -> None:
     await raise_levels(session, (), timeout=10)
 
 
-@in_world(groups=(1,), controllers=1, shards=1)
-async def test_a_group_that_has_joined_below_level_6_gets_the_rule_when_it_is_raised(world: World) -> None:
+async def join_and_ignore_the_rule(world: World) -> None:
     await retain(world, b"a/")
     with supporting(5):
         await world.join(2)
         await asyncio.sleep(15)
+    assert {(machine.level, machine.change_log.is_on) for machine in machines(world, 2)} == {(5, False)}
+
+
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_a_group_that_has_joined_below_level_6_gets_the_rule_at_the_floor(world: World) -> None:
+    await join_and_ignore_the_rule(world)
+    await restart_without_buffers(world)
+    await asyncio.sleep(5)
+    assert describe_change_logs(await world.overview())[1].startswith("group 2 retains 0.0 MB")
+
     clerk = world.clerk()
     await world.move((await world.config()).lookup(b"a/").id, 2)
     await world.settle()
-    early = await synced_token(clerk, "a/")
-    await clerk.put("a/1", "not retained")
-    assert {(machine.level, machine.change_log.is_on) for machine in machines(world, 2)} == {(5, False)}
-    assert "run `shardkv admin raise-level`" in describe_change_logs(await world.overview())[1]
-
-    await restart_without_buffers(world)  # The replicas forget the rule that they have ignored.
-    await run_raise_level(world)
-    await asyncio.sleep(2)
-    assert describe_change_logs(await world.overview())[1].startswith("group 2 retains 0.0 MB")
     token = await synced_token(clerk, "a/")
     await clerk.put("a/1", "retained")
     await restart_without_buffers(world)
-    async with clerk.watch("a/", after=token, previous=True, reset=False) as watch:
-        change = await watch.next(60)
-    assert (change.previous, change.value) == (b"not retained", b"retained")
-    with pytest.raises(ChangesLost, match="no longer has them"):
-        await clerk.watch("a/", after=early, reset=False).next(60)
+    async with clerk.watch("a/", after=token, reset=False) as watch:
+        assert (await watch.next(60)).value == b"retained"
+
+
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_the_command_repeats_the_rule_if_the_leader_has_not(world: World) -> None:
+    await join_and_ignore_the_rule(world)
+    with mock.patch.object(LeaderTasks, "_repeat_ignored_rule", side_effect=asyncio.Event().wait):
+        await restart_without_buffers(world)
+        await asyncio.sleep(5)
+        assert "run `shardkv admin raise-level`" in describe_change_logs(await world.overview())[1]
+        await run_raise_level(world)
+        await asyncio.sleep(2)
+    assert describe_change_logs(await world.overview())[1].startswith("group 2 retains 0.0 MB")

@@ -122,13 +122,13 @@ def test_a_repeated_rule_takes_effect_once_and_only_from_level_6_on():
     group, repeated = Group(level=5), learn(Change(1, retention=RULE))
     assert not group.apply(repeated) and group.machine.engine.get(layout.CHANGE_LOG) is None
     group.apply(commands.raise_level(6))
-    assert group.log.ignored_rule.prefixes == [b"a/"], "so the leader repeats it"
+    assert group.log.may_have_ignored_rule, "so the leader repeats it"
     assert not group.apply(learn(Change(3, retention=RULE))), "this is not the current configuration"
     assert not group.apply(learn(Change(1))), "this repetition has no rule"
     assert [group.apply(repeated), group.apply(repeated)] == [b"1", b""]
     group.put(b"a/1")
     assert group.logged_keys() == [b"a/1"]
-    assert group.log.ignored_rule is None, "otherwise the leader would repeat it for ever"
+    assert not group.log.may_have_ignored_rule, "otherwise the leader would repeat it for ever"
 
 
 def test_a_new_term_begins_at_its_first_entry_also_if_that_is_a_step():

@@ -60,6 +60,9 @@ class MigrationService(Service):
         self._replica.check_serving()
         if self._replica.membership.is_recovering and not self._is_out_of_doubt(request):
             return ok_reply(pb.PullReply(recovering=True).SerializeToString())
+        if not self._machine.has_versions and not self._replica.is_leader:
+            # The target would misread the values that the rise has yet to escape (`../marked_values.py`).
+            return reject(Code.NOT_LEADER, self._replica.leader_address)
         if self._catching_up(request) is not None and not self._replica.is_leader:
             # Only the leader can throttle the shard's writers, and freeze it.
             return reject(Code.NOT_LEADER, self._replica.leader_address)

@@ -38,7 +38,7 @@ from shardkv.shardctrler.client import (
     ControllerClient,
     ControllerUnavailable,
 )
-from shardkv.shardctrler.codec import encode_change
+from shardkv.shardctrler.codec import encode_change, retention_to_pb
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import describe_change
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
@@ -124,7 +124,7 @@ class LeaderTasks:
             self._start(("register", 0, 0), self._register_addresses)
         if self._departed_addresses.unregistered():
             self._start(("relocate", 0, 0), self._departed_addresses.register)
-        if self._machine.has_versions and self._machine.change_log.ignored_rule is not None:
+        if self._machine.change_log.may_have_ignored_rule:
             self._start(("repeat rule", 0, 0), self._repeat_ignored_rule)
         descriptors = self._machine.ownership.descriptors
         for descriptor in descriptors.values():
@@ -213,12 +213,15 @@ class LeaderTasks:
         return ownership.config_num >= latest.num or ownership.foreign_joins_through > ownership.config_num
 
     async def _repeat_ignored_rule(self) -> None:
-        """Commit the rule of `shardkv admin retain` again that the group got before it reached level 6.
+        """Commit the rule of `shardkv admin retain`, if the group has ignored it below level 6.
 
-        A new group does that if its level is held back when it joins. A restart may erase this memory of
-        the rule. Then `status` reports the group, and `admin raise-level` sends the rule again.
+        If a restart intervenes, `status` reports the group, and `admin raise-level` sends the rule again.
         """
-        while (rule := self._machine.change_log.ignored_rule) is not None:
+        while self._machine.change_log.may_have_ignored_rule:
+            rule = retention_to_pb((await self._controller.query(None, CALL_SECONDS)).retention)
+            if rule is None or not rule.prefixes:
+                self._machine.change_log.may_have_ignored_rule = False
+                return
             change = ctl.Change(num=self._machine.ownership.config_num, retention=rule)
             await self._replica.propose(commands.learn([change.SerializeToString()]))
 
