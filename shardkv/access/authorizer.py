@@ -55,7 +55,6 @@ from shardkv.wire.calls import (
     GRPC_PERMISSIONS,
     NOT_CONFIRMED,
     RETRYABLE_DENIALS,
-    USERS_IN_DOUBT,
     USERS_NOT_LOADED,
     WITHOUT_SIZES,
     Code,
@@ -167,10 +166,8 @@ class AccessControl:
         accounts = self._accounts()
         if accounts is None:
             raise UsersNotLoaded(USERS_NOT_LOADED)
-        if reason := self.users_lost_reason():
+        if reason := self.users_lost_reason() or self.outdated_reason():
             raise UsersNotLoaded(reason)
-        if self.outdated_reason() is USERS_IN_DOUBT:  # A newer token must not be reported as a wrong one.
-            raise UsersNotLoaded(USERS_IN_DOUBT)
         user = accounts.find_user(name)  # A disabled user logs in only to be told that it is disabled.
         return user.verifier if user is not None else None
 

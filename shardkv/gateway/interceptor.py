@@ -38,6 +38,8 @@ REPEATED_WRITE = (
     "with which it can be repeated safely"
 )
 
+READING = (Permission.READ, Permission.USER)  # Calls that need no more than this have no effect.
+
 
 class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     """Authorizes gRPC calls in two steps: the caller before the request is read, and then the request.
@@ -91,7 +93,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 if not handler.response_streaming:
                     with call.executing(request.ByteSize):
                         reply = await handler.unary_unary(request, context)
-                        if self._is_outdated(accounts) and permission_for(path, request) is Permission.READ:
+                        if self._is_outdated(accounts) and permission_for(path, request) in READING:
                             await self._authorize_reply(caller, path, request)
                         return self._charged(caller, reply)
                 async with self.calls.until_stop(), aclosing(handler.unary_stream(request, context)) as replies:

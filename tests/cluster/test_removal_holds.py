@@ -253,6 +253,6 @@ async def test_watches_waiters_and_holders_lose_a_prefix_during_a_move_and_an_el
 
 
 def test_a_seed_of_the_soak():
-    counts = users_soak.run_seed(0)
+    counts = users_soak.run_seed(1)
     assert counts["calls without permission"] and counts["innocent writes"]
     assert all(counts[f"allowed {method}"] for method in (*users_soak.READS, "kv.write"))

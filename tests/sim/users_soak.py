@@ -62,6 +62,7 @@ class Scenario:
         self.counts = Counter[str]()
         self.losses: list[Loss] = []
         self._writes = count()
+        self._has_moved = False  # Whether a move has begun just before this round.
 
     async def run(self) -> Counter[str]:
         world = self.world
@@ -102,11 +103,13 @@ class Scenario:
         world.network.heal()
         await world.start_all()
         await world.settle()
+        self._has_moved = False
         if rng.random() < 0.2:
             await replace(world, rng.choice(world.of(2)))
         elif rng.random() < 0.3:
             shard = (await world.config()).lookup(KEYS[0])
             await world.move(shard.id, 3 - shard.gid)
+            self._has_moved = True
 
     async def choose_loss(self, name: str) -> tuple[dict[str, object], SimDialer, tuple[str, ...]]:
         """Add a user. Returns a request that takes something from it, its dialer, and the calls concerned."""
@@ -159,6 +162,8 @@ class Scenario:
         world.network.partition(world.controllers, [each.address for each in world.of(1) + world.of(2)])
         # Group 2 always keeps its majority, as the guarantee requires of one group.
         recovered = rng.choice([[], [], [], [1], [CONTROLLER], [CONTROLLER, 1]])
+        if self._has_moved and 1 in recovered:  # The shard could be lost, which `disaster_soak.py` covers.
+            recovered.remove(1)
         for gid in recovered:
             await world.recover(laggards[gid], world.start_ms + int(1000 * loop.world_time()))
         for gid, process in laggards.items():
