@@ -9,6 +9,7 @@ looks up the call's permission in `wire/calls.py`, and uses these files to allow
     payloads.py         reads what the checks need from the call's payload
     unary.py            describes a gRPC call in the terms of frames, so that the same rules apply
     prefix_checks.py    denies a call that reaches beyond the user's key prefixes
+    lockout.py          denies enabling access control if no admin could log in
     nodes.py            limits a process of the cluster to what its own group needs
     forwarding.py       checks a call that another process relays through this one
     quotas.py           charges the call to the quotas of its user and its prefixes

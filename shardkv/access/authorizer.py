@@ -10,7 +10,6 @@ make only for its own group.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -20,6 +19,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.access.audit import ADMIN_CALLS, describe, describe_admin, is_access_probe, is_time_probe
 from shardkv.access.callers import authenticate_token, user_of
 from shardkv.access.forwarding import admit_forwarded, forwarding_denial
+from shardkv.access.lockout import lockout_denial
 from shardkv.access.login_advice import login_advice
 from shardkv.access.nodes import node_denial
 from shardkv.access.payloads import (
@@ -96,9 +96,6 @@ ATTRIBUTED_CALLS = {
     "ctl.node_admin": NodeAdminRequest,
 }
 FRAME_KINDS = {"kv.write": WRITE, "kv.read": READ, "kv.any": READ, "kv.stale": READ, "kv.snapshot_read": READ}
-# A gRPC call waits this long for outdated users to be replaced, and checks them at this interval.
-CATCH_UP_SECONDS = 5.0
-CATCH_UP_POLL_SECONDS = 0.01
 
 
 async def _no_refresh() -> None: ...
@@ -170,13 +167,6 @@ class AccessControl:
             raise UsersNotLoaded(reason)
         user = accounts.find_user(name)  # A disabled user logs in only to be told that it is disabled.
         return user.verifier if user is not None else None
-
-    async def wait_if_behind(self) -> None:
-        """Wait a short time while this replica catches up on the users, for a caller that would not retry."""
-        for _ in range(round(CATCH_UP_SECONDS / CATCH_UP_POLL_SECONDS)):
-            if self.outdated_reason() is not USERS_NOT_LOADED:
-                return
-            await asyncio.sleep(CATCH_UP_POLL_SECONDS)
 
     def is_login_valid(self, caller: Caller) -> bool:
         """Whether the credentials with which the caller authenticated are still valid."""
@@ -270,32 +260,13 @@ class AccessControl:
         access control is off.
         """
         if method == "ctl.admin":
-            return self._lockout_denial(caller, payload)
+            return lockout_denial(self._accounts(), caller, payload)
         if method in CALLS_WITH_MEMBER and self.authenticates_processes:
             gid = member_in(CALLS_WITH_MEMBER[method], payload)
             caller_gid = caller.member.group if caller.member is not None and self._is_node(caller) else None
             if gid not in (None, caller_gid):
                 return f"only processes of group {gid} may make requests on its behalf"
         return ""
-
-    def _lockout_denial(self, caller: Caller, payload: bytes) -> str:
-        """Prevent a lockout: reject enabling access control unless an admin can log in afterwards, either with
-        a token or as this caller does now.
-        """
-        request = parse(ctl.AdminRequest, payload) or ctl.AdminRequest()
-        if request.WhichOneof("op") != "access_control" or not request.access_control.enabled:
-            return ""
-        accounts = self._accounts()
-        if accounts is None or accounts.enabled:
-            return ""
-        admins = [user for user in accounts.users.values() if user.role is Role.ADMIN]
-        if not admins or any(user.has_token or user == user_of(accounts, caller) for user in admins):
-            return ""  # If there is no admin at all, the controller rejects the request.
-        names = ", ".join(user.name for user in admins)
-        return (
-            f"no admin could log in: {names} {'has' if len(admins) == 1 else 'have'} no token. Create a token "
-            "(`admin user token`), or repeat the command with that user's certificate"
-        )
 
     def _role_denial(self, accounts: Accounts, caller: Caller, permission: Permission, listener: str) -> str:
         """Why the caller's role lacks a permission, or an empty string if it has it."""

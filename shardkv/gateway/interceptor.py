@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -22,7 +23,7 @@ from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
 from shardkv.shardkv_pb2 import RenewRequest
-from shardkv.wire.calls import GRPC_PERMISSIONS, RETRYABLE_DENIALS, Permission
+from shardkv.wire.calls import GRPC_PERMISSIONS, RETRYABLE_DENIALS, USERS_NOT_LOADED, Permission
 from shardkv.wire.rpc.acceptor import OVER_QUOTA
 from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.rpc.handshake import ORIGIN
@@ -38,6 +39,9 @@ REPEATED_WRITE = (
     "with which it can be repeated safely"
 )
 
+# A call waits this long for outdated users to be replaced, and checks them at this interval.
+CATCH_UP_SECONDS = 5.0
+CATCH_UP_POLL_SECONDS = 0.01
 READING = (Permission.READ, Permission.USER)  # Calls that need no more than this have no effect.
 
 
@@ -87,7 +91,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                     raise
                 request = await _read_request(handler, context)
                 if self._access.outdated_reason():
-                    await self._access.wait_if_behind()
+                    await self._wait_if_behind()
                 self._admit_request(caller, path, request, context)
                 accounts = self._access.accounts
                 if not handler.response_streaming:
@@ -115,9 +119,16 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """Whether these users have been replaced, or are about to be."""
         return self._access.accounts is not accounts or bool(self._access.outdated_reason())
 
+    async def _wait_if_behind(self) -> None:
+        """Wait a short time while this replica catches up on the users, because gRPC clients may not retry."""
+        for _ in range(round(CATCH_UP_SECONDS / CATCH_UP_POLL_SECONDS)):
+            if self._access.outdated_reason() is not USERS_NOT_LOADED:
+                return
+            await asyncio.sleep(CATCH_UP_POLL_SECONDS)
+
     async def _authorize_reply(self, caller: Caller, path: str, request: Any) -> None:
         """Raise CallFailed unless the caller may still get what it has requested."""
-        await self._access.wait_if_behind()
+        await self._wait_if_behind()
         _check(self._access.grpc_rejection(caller, path, request))
 
     def _wrap_public(self, path: str, handler: Any) -> Any:
@@ -160,7 +171,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """Authenticate and authorize the caller, and wait for the call's turn. Raises CallFailed."""
         access = self._access
         if access.outdated_reason():
-            await access.wait_if_behind()
+            await self._wait_if_behind()
         connections = self._connections
         peer = context.peer()
         login = login_in(context.invocation_metadata())
