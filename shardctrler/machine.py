@@ -50,6 +50,7 @@ from shardkv.shardctrler.shard_map import (
     Shard,
     ShardId,
 )
+from shardkv.shardctrler.upgrades.hold import HOLD_SESSION, hold_end_ms
 from shardkv.wire.util.proto_fields import as_field, encode_with
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_once
 
@@ -73,6 +74,8 @@ DISABLED_USERS_LEVEL = 11  # A restore can add disabled users, and enable access
 WITHDRAWALS_LEVEL = 11  # Removed users and withdrawn secrets do not count towards the limit of revocations.
 FLOOR = RELOCATION_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
 LEVEL = DISABLED_USERS_LEVEL  # The highest level that this release supports.
+# What that level adds, for `shardkv status`.
+NEWEST_FEATURES = ("A restore can add users, quotas and access control.",)
 
 
 class ControllerMachine(InMemoryMachine):
@@ -128,6 +131,11 @@ class ControllerMachine(InMemoryMachine):
     def lost_groups(self) -> set[Gid]:
         """The groups whose data an admin has declared lost."""
         return set(self._claims.lost_groups)
+
+    @property
+    def level_hold_end_ms(self) -> int:
+        """Until this time, the feature levels do not rise by themselves."""
+        return hold_end_ms(self._sessions.get(HOLD_SESSION))
 
     def departed_group(self, gid: Gid) -> Group | None:
         """The group with its last addresses, if it has left the map."""

@@ -344,7 +344,7 @@ TABLE = (
     Call("kv.reserve", ServerKind.GROUP, Permission.WRITE, is_long_poll=True),
     Call("kv.status", ServerKind.GROUP, Permission.USER, nodes_too=True),  # Processes call it for the web page.
     Call("kv.transfer", ServerKind.GROUP, Permission.ADMIN, nodes_too=True),  # Controllers call it too.
-    Call("kv.raise_level", ServerKind.GROUP, Permission.ADMIN),
+    Call("kv.raise_level", ServerKind.GROUP, Permission.ADMIN, nodes_too=True),  # Controllers call it too.
     Call("kv.undecided", ServerKind.GROUP, Permission.ADMIN),  # Its reply contains keys.
     Call("kv.log", ServerKind.GROUP, Permission.OPERATOR),
     Call("kv.view", ServerKind.GROUP, Permission.OPERATOR, is_chunk=True),

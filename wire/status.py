@@ -236,6 +236,8 @@ class BackupStatus(Document):
     period_age_ms: int | None = None  # The time since `period_ms` was last announced.
     until_ms: TimeMs = 0  # The time that the latest success has reached.
     unfinished_groups: list[int] = []  # The archive then lacked the ends of these groups' logs.
+    knows_level: int = 0  # The newest feature level of groups that the archiver has announced that it supports.
+    uptime_seconds: float = 0  # For how long this controller has had only announcements with that level.
 
     @property
     def silent_ms(self) -> int:
@@ -485,8 +487,10 @@ class ReplicaStatus(Document):
     # ---- Process and security
     cluster: str = ""
     version: str = ""
+    level: int = 0  # The feature level of the replica's state.
     knows_level: int = 0  # The newest feature level that the process supports.
     floor_obstacles: list[str] = []  # The members that keep this leader below the floor of the feature levels.
+    uptime_seconds: float = 0
     wall_ms: int = 0
     wall_ahead_ms: float = 0  # The reader sets this. In an overview, it is relative to the cluster's median.
     connections: Connections = Connections()
@@ -509,7 +513,6 @@ class ReplicaStatus(Document):
     may_be_outdated: bool = False  # After a recovery, its copies may be older than their epochs say.
     incarnation: Hex | None = ""  # A replica sends null until it has applied its log, which reads as "".
     joined: int = 0  # The configuration of the group's last join.
-    level: int = 0
     limits: SizeLimits = SizeLimits()
     operations: int = 0
     shards: dict[int, ShardStatus] = {}
@@ -540,11 +543,12 @@ class ReplicaStatus(Document):
     departed_since_archive: list[int] = []  # See `shardctrler/nodes/retention.py::ArchiverRecord`.
     has_lost_groups: bool = False  # An admin has declared the data of a group lost.
     users_age_seconds: float = 0.0
+    level_hold_seconds: float = 0.0  # The rest of `shardkv admin raise-level --hold`.
     backup_ms: int | None = None  # The Unix time of the latest backup that it knows, or 0 if it knows none.
     backups: dict[str, BackupStatus] = {}  # The keys are "backup" and "archive".
     nodes: list[str] = []  # The nodes that run the controllers, each of which knows all other nodes.
 
-    # ---- The reply of `node.status` has only this
+    # ---- Nodes only
     node: NodeReport | None = None
 
     def __bool__(self) -> bool:

@@ -92,6 +92,7 @@ from shardkv.access.repetitions import Line, Repetitions
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import is_addresses_request
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
+from shardkv.shardctrler.upgrades.hold import HOLD_SESSION, NO_SHARD
 from shardkv.wire.security.auth import Caller, Origin
 from shardkv.wire.util._streams import write_unbuffered
 from shardkv.wire.util.log_throttle import LogThrottle
@@ -443,6 +444,8 @@ def describe_admin(request: ctl.AdminRequest) -> str:
     name = request.WhichOneof("op")
     if name is None:
         return "ctl.admin: no operation"
+    if request.session == HOLD_SESSION and name == "pin" and request.pin.shard == NO_SHARD:
+        return f"raise-level --hold: until {request.seq} ms by the controllers' clock"
     message = getattr(request, name)
     if name == "access_control":
         return f"access {'enable' if message.enabled else 'disable'}"

@@ -46,6 +46,8 @@ def node_denial(
         return f"{member} is not a controller, and only controllers rebuild the shard map"
     if method in ("raft.members", "raft.report", "kv.transfer") and member.group != CONTROLLER_GID:
         return f"{member} is not a controller, and only controllers place replicas"
+    if method == "kv.raise_level" and member.group != CONTROLLER_GID:
+        return f"{member} is not a controller, and only controllers finish an upgrade"
     if method in ("ctl.heartbeat", "ctl.node_admin", "node.found") and member.group != SUPERVISORS:
         return f"{member} is not the supervisor of a node"
     if method == "shard.pull":

@@ -1,4 +1,4 @@
-"""Raises groups or the controllers to the newest feature level."""
+"""Raises the cluster or some of its groups to the newest feature level, or postpones the automatic rise."""
 
 from __future__ import annotations
 
@@ -10,12 +10,20 @@ from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.replicas import CONTROLLERS, group_name, require_leader, rpc_name
 from shardkv.admin.retention import change_log_of, repeat_rule
 from shardkv.admin.session import Session
+from shardkv.observe.collecting.levels import add_bystanders, lagging_groups, newest_level
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.levels import assess_rise, format_blockers
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import NO_CHANGES, AdminRefused
 from shardkv.shardctrler.machine import LEVEL as CONTROLLER_LEVEL
+from shardkv.shardctrler.rejections import RejectionCode
+from shardkv.shardctrler.upgrades.hold import hold_request
 from shardkv.wire.calls import Code, Reason, Rejection
-from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.status import Statuses
 from shardkv.wire.upgrades import UPGRADE_FIRST
+
+BLOCKED_ADVICE = "If a process is older, upgrade it. If it is down, start or replace it"
 
 
 @dataclass(slots=True)
@@ -26,17 +34,33 @@ class RaisedLevels:
     failed: dict[int, Failed] = field(default_factory=dict)
 
 
-def newest_level(gid: int) -> int:
-    return CONTROLLER_LEVEL if gid == CONTROLLERS else LEVEL
+async def hold_levels(session: Session, seconds: float, timeout: float) -> Overview:
+    """Replace the hold, and return an overview from after that. Raises AdminRefused, ControllerUnavailable."""
+    controller = session.controller
+    # After a linearizable query, that controller's clock is current. The second reply has its time.
+    await controller.query_groups(timeout)
+    await controller.changes(NO_CHANGES, 0.0, timeout)
+    request = hold_request(controller.clock_ms, seconds)
+    reply = pb.AdminReply.FromString(await controller.call("ctl.admin", request, timeout))
+    if reply.refusal != RejectionCode.UNKNOWN_SHARD:
+        raise AdminRefused(reply.refusal, reply.message, reply.num)
+    return await session.overview(timeout, with_sizes=False)
 
 
 async def raise_levels(session: Session, gids: Collection[int], timeout: float) -> RaisedLevels:
-    """Raise these groups, or without any, all but the controllers. Raises Failed if a group does not exist."""
+    """Raise these groups, or without any, the whole cluster. Raises Failed if a group does not exist."""
     overview = await session.overview(timeout, with_sizes=False)
     unknown = set(gids) - {CONTROLLERS, *overview.groups}
     if unknown:
         raise Failed(f"there is no group {min(unknown)}; `shardkv admin query` lists the groups")
     levels = RaisedLevels()
+    if not gids and lagging_groups(overview):
+        await add_bystanders(overview, session.dialer)
+        if blockers := assess_rise(overview).blockers:
+            text = f"the cluster keeps its levels: {format_blockers(blockers)}. {BLOCKED_ADVICE}"
+            has_leaders = all(map(overview.leader, (CONTROLLERS, *overview.groups)))
+            blocked = Failed(text) if has_leaders else Failed(text, UNREACHABLE)
+            return RaisedLevels(failed=dict.fromkeys(lagging_groups(overview), blocked))
 
     async def raise_one(gid: int) -> None:
         try:
@@ -44,7 +68,10 @@ async def raise_levels(session: Session, gids: Collection[int], timeout: float) 
         except Failed as error:
             levels.failed[gid] = error
 
-    await asyncio.gather(*map(raise_one, set(gids or overview.groups)))
+    if not gids:  # The controllers go first, as in `process/cluster_wide/level_raiser.py`.
+        await raise_one(CONTROLLERS)
+    if not levels.failed:
+        await asyncio.gather(*map(raise_one, set(gids or overview.groups)))
     # A group without a change log has ignored the rule at its former level.
     data_groups = levels.former.keys() - {CONTROLLERS}
     if overview.config.retention and any(change_log_of(overview, gid) is None for gid in data_groups):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.double_owners import add_double_owners
+from shardkv.observe.collecting.levels import add_bystanders
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.departed import DepartedGroup, find_departed
 from shardkv.observe.diagnosing.diagnosis import diagnose_controllers
@@ -22,6 +23,7 @@ async def collect_status(
     if overview.failure is None:
         departed = await find_departed(overview, session.controller, session.dialer, timeout)
         await add_double_owners(overview, session.dialer)
+        await add_bystanders(overview, session.dialer)
         return overview, departed
     if overview.has_nodes:
         return overview, []

@@ -49,6 +49,7 @@ from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import OPTIONS, SUPERVISORS
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.wire.calls import Code, Dialer, HandshakeFailed, ok_reply, reject
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc._optional_members import rtt_lookup_of
 from shardkv.wire.rpc.acceptor import DescriptorBudget, UserRules
@@ -135,6 +136,7 @@ class Supervisor:
         self._options = options
         self._rng = Random(SystemRandom().getrandbits(128))
         self._is_exposed = is_exposed
+        self._started_at = time.monotonic()
         self._certified_cluster = cluster_of(options.tls) if options.tls is not None else ""
         holder = Holder.node(self._certified_cluster, options.host)
         self._certificates = TlsFiles(options.tls, holder=holder) if options.tls is not None else None
@@ -339,6 +341,7 @@ class Supervisor:
                 replica.is_paused = is_pause_requested(Path(replica.directory))
             status = ReplicaStatus(node=report, revoked_certificates=len(self._users.revoked))
             status.secrets = self._secrets.ids
+            status.knows_level, status.uptime_seconds = LEVEL, int(time.monotonic() - self._started_at)
             return ok_reply(status.encode())
         if method in NOTICE_CALLS:
             return await self._agent.handle_notice_call(method, payload)

@@ -17,6 +17,7 @@ from shardkv.observe.collecting.node_reports import NodeReports, report_rows
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import balancer_notes, headline, problem_steps
 from shardkv.observe.diagnosing.folding import fold_lines, fold_problems, has_many_groups
+from shardkv.observe.diagnosing.levels import describe_levels
 from shardkv.observe.diagnosing.node_summary import node_notes, node_rows
 from shardkv.observe.diagnosing.verdict import health_steps, is_map_known, problems_json
 from shardkv.observe.symptoms.backup_problems import backup_age_seconds
@@ -114,6 +115,7 @@ def page_steps(
         "problem_addresses": _named_addresses(found),
         "health": health,
         "automatic": balancer_notes(overview),
+        "levels": describe_levels(overview) if has_map else [],
         "nodes": node_rows(overview.nodes) or _reported_nodes(overview.reports),
         "node_notes": node_notes(overview.nodes),
         "shards": shards if has_map else [],

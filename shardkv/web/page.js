@@ -141,6 +141,7 @@ function drawMoves(data) {
   update(byId("moves"), items.length ? items : [element("li", knowsMoves ? "none in progress" : "unknown", "quiet")]);
   update(byId("automatic"), data.automatic.length ? data.automatic.map(line => element("li", line))
     : [element("li", data.hasMap ? "no changes in the last hour" : "unknown", "quiet")]);
+  update(byId("levels"), data.levels.length ? data.levels.map(line => element("li", line)) : [element("li", "unknown", "quiet")]);
 }
 
 function drawNodes(data) {

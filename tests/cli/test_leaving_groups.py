@@ -85,7 +85,7 @@ async def test_commands_and_the_page_cover_a_leaving_group(world):
         assert (list(status["groups"]), list(status["left"])) == (["1"], ["2"])
         assert status["health"]["verdict"] == "healthy"
         assert [each["gid"] for each in (await run(world, "admin check"))["groups"]] == [0, 1, 2]
-        assert [each["gid"] for each in (await run(world, "admin raise-level"))["groups"]] == [1, 2]
+        assert [each["gid"] for each in (await run(world, "admin raise-level"))["groups"]] == [0, 1, 2]
         dead = await world.leader(2)
         await run(world, "admin transfer-leader 2")
         world.kill(dead)

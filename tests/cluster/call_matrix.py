@@ -42,6 +42,7 @@ OWN_GROUP_ONLY = {
     "raft.members",
     "raft.report",
     "kv.transfer",
+    "kv.raise_level",
     "ctl.heartbeat",
     "ctl.node_admin",
     "node.found",

@@ -16,6 +16,7 @@ from shardkv.observe.collecting.backup_times import (
 from shardkv.observe.symptoms.backup_problems import backup_age_seconds, backup_problems
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.calls import Code, reject
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.text import format_duration, format_time
 from tests.doubles import controller_double
@@ -147,7 +148,7 @@ async def test_an_archiver_repeats_its_periods_until_it_ends():
         await asyncio.sleep(31)
     await asyncio.sleep(60)
     assert [json.loads(call.args[2]) for call in cluster.call.call_args_list] == [
-        {"archive_period": 10_000}
+        {"archive_period": 10_000, "knows_level": LEVEL}
     ] * 2
 
 

@@ -231,6 +231,7 @@ SCAN_BROKEN = frame(frames.READ, (SCAN_OP, b"app/", b"?"), (GET, b"other", b""))
         (node(0), "ctl.rebuild", b"", True),
         *((node(group), "raft.members", b"", group == 0) for group in (0, 1, SUPERVISORS)),
         *((node(group), "kv.transfer", b"", group == 0) for group in (0, 1)),
+        *((node(group), "kv.raise_level", b"14", group == 0) for group in (0, 1, SUPERVISORS)),
         *((node(group), "ctl.heartbeat", b"", group == SUPERVISORS) for group in (0, 1, SUPERVISORS)),
         (caller("root"), "ctl.heartbeat", b"", False),
         *((node(gid), "node.forward", relayed("ctl.heartbeat"), gid != 2) for gid in (2, SUPERVISORS)),

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import BackupStatus, ReplicaStatus
@@ -33,7 +34,9 @@ from shardkv.wire.util.text import MAX_TIME_MS
 log = logging.getLogger(__name__)
 
 KINDS = ("backup", "archive")
-FIELDS = ("saved", *(kind + suffix for kind in KINDS for suffix in ("", "_age", "_period", "_period_age")))
+KNOWS_LEVEL = "knows_level"
+SUFFIXES = ("", "_age", "_period", "_period_age")
+FIELDS = ("saved", KNOWS_LEVEL, *(kind + suffix for kind in KINDS for suffix in SUFFIXES))
 UNFINISHED = "archive_unfinished"
 # This timeout is short, because an unreachable controller must not delay the backup command.
 REPORT_TIMEOUT_SECONDS = 2.0
@@ -60,7 +63,8 @@ class BackupTimes:
     A report is a JSON object with any of KIND (a Unix time), KIND_age and KIND_period, all in milliseconds. The
     file adds KIND_period_age, and the time at which it was `saved`. A file from before 0.9 has only KIND.
 
-    The archive's time comes with `UNFINISHED`, a list of groups (`BackupStatus.unfinished_groups`).
+    The archive's time comes with `UNFINISHED`, a list of groups (`BackupStatus.unfinished_groups`). Its period
+    comes with `KNOWS_LEVEL`, the newest feature level that the archiver can read.
     """
 
     def __init__(
@@ -72,6 +76,7 @@ class BackupTimes:
         self._path, self._wall, self._monotonic = directory / FILE, wall, monotonic
         self._progress = {kind: _Progress() for kind in KINDS}
         self._unfinished_groups: list[int] = []
+        self._archiver_level, self._archiver_level_at = 0, monotonic()
         self._store_lock = asyncio.Lock()
         try:
             fields, self._unfinished_groups = _parse(self._path.read_bytes())
@@ -102,6 +107,9 @@ class BackupTimes:
             if progress.announced_at is not None:
                 status.period_ms = progress.period_ms
                 status.period_age_ms = self._age_ms(progress.announced_at)
+                if kind == "archive" and self._archiver_level:
+                    status.knows_level = self._archiver_level
+                    status.uptime_seconds = self._age_ms(self._archiver_level_at) // 1000
             if status.has_succeeded or progress.announced_at is not None:
                 statuses[kind] = status
         return statuses
@@ -111,6 +119,8 @@ class BackupTimes:
         report, unfinished_groups = _parse(payload)
         if report.get("archive"):
             self._unfinished_groups = unfinished_groups
+        if "archive_period" in report and report.get(KNOWS_LEVEL, 0) != self._archiver_level:
+            self._archiver_level, self._archiver_level_at = report.get(KNOWS_LEVEL, 0), self._monotonic()
         for kind in KINDS:
             if f"{kind}_period" in report:
                 self._set_period(kind, report[f"{kind}_period"])
@@ -129,7 +139,7 @@ class BackupTimes:
         if newest.period_age_ms is not None:
             progress.announced_at = now - newest.period_age_ms / 1000
         self._progress["archive"] = progress
-        self._unfinished_groups = newest.unfinished_groups
+        self._unfinished_groups, self._archiver_level = newest.unfinished_groups, newest.knows_level
         await self._save()
 
     async def _save(self) -> None:
@@ -170,6 +180,7 @@ class BackupTimes:
     def _load(self, fields: dict[str, int]) -> None:
         downtime_ms = max(0, self._wall_ms() - fields.get("saved", 0))
         saved_at = self._monotonic() - downtime_ms / 1000
+        self._archiver_level = fields.get(KNOWS_LEVEL, 0)
         for kind, progress in self._progress.items():
             self._advance(kind, fields.get(kind, 0), None)
             if f"{kind}_age" in fields:
@@ -179,7 +190,7 @@ class BackupTimes:
                 progress.announced_at = saved_at - fields[f"{kind}_period_age"] / 1000
 
     def _encode(self) -> bytes:
-        fields = {"saved": self._wall_ms(), **self.until_ms}
+        fields = {"saved": self._wall_ms(), KNOWS_LEVEL: self._archiver_level, **self.until_ms}
         for kind, status in self.status().items():
             fields[f"{kind}_age"] = status.age_ms
             if status.period_age_ms is not None:
@@ -238,7 +249,7 @@ async def report_backup(
 async def announce_periods(dialer: Dialer, controllers: Sequence[str], periods: Mapping[str, float]) -> None:
     """Announce the seconds between two reports of each kind, or 0 if none will come."""
     report = {f"{kind}_period": math.ceil(period * 1000) for kind, period in periods.items()}
-    await _send(dialer, controllers, report)
+    await _send(dialer, controllers, report | {KNOWS_LEVEL: LEVEL})
 
 
 @asynccontextmanager

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 
 from shardkv.observe.collecting.double_owners import add_double_owners
 from shardkv.observe.collecting.fan_out import FanOut
+from shardkv.observe.collecting.levels import add_bystanders
 from shardkv.observe.collecting.outage import overview_or_outage
 from shardkv.observe.collecting.overview import (
     STATUS_TIMEOUT_SECONDS,
@@ -57,9 +58,10 @@ class ControllerView:
         )
 
     async def checked_overview(self, with_sizes: bool = True) -> Overview:
-        """Like `overview`, but also looks for keys that two groups serve."""
+        """Like `overview`, but also looks for keys that two groups serve, and for what blocks a rise."""
         overview = await self.overview(with_sizes)
         await add_double_owners(overview, self._dialer)
+        await add_bystanders(overview, self._dialer)
         return overview
 
     async def diagnosis(self) -> Overview:

@@ -78,6 +78,9 @@ class Overview:
     # The keys that both groups of a pair serve, and the leaders of such groups. See `double_owners.py`.
     double_owners: dict[tuple[Gid, Gid], KeyRanges] = field(default_factory=dict)
     double_owner_addresses: dict[Gid, str] = field(default_factory=dict)
+    # The groups' other members, and the supervisors of the live nodes. See `levels.py`.
+    learners: dict[Gid, Statuses] = field(default_factory=dict)
+    supervisors: Statuses = field(default_factory=dict)
 
     @property
     def has_nodes(self) -> bool:

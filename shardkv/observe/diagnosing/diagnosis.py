@@ -11,6 +11,7 @@ from collections import defaultdict
 from shardkv.observe.collecting.group_statuses import silent_addresses
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.availability import count_available, count_moving
+from shardkv.observe.diagnosing.levels import levels_json
 from shardkv.observe.diagnosing.lookup_problems import is_hidden, lookup_problems
 from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
 from shardkv.observe.diagnosing.node_advice import (
@@ -123,6 +124,7 @@ def status_json(overview: Overview) -> dict[str, object]:
         "problems": found,
         "health": health_json(overview, found),
         "notes": notes(overview),
+        "levels": levels_json(overview),
     }
 
 

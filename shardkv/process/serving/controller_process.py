@@ -16,6 +16,7 @@ from shardkv.gateway.health import CONTROLLER
 from shardkv.observe.collecting.backup_times import BackupTimes, inherit_from_peers
 from shardkv.observe.collecting.controller_view import ControllerView
 from shardkv.observe.exporting.metrics import backup_metrics, placement_metrics
+from shardkv.process.cluster_wide.level_raiser import LevelRaiser
 from shardkv.process.cluster_wide.lingering_access import LingeringAccess
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.cluster_wide.problem_metrics import ProblemExporter
@@ -76,6 +77,8 @@ class ControllerProcess(ServerProcess):
             self._client, resources.dialer, lambda: server.machine.config, partial(voters, replica)
         )
         self._preflight = PreflightChecks(server, server.outward_dialer, self._view.overview)
+        raiser = LevelRaiser(server, resources.dialer, partial(self._view.overview, with_sizes=False))
+        self._tasks.append(asyncio.create_task(raiser.run()))
         self._export_metrics()
         self._tasks.append(asyncio.create_task(self._prefetch_hosts()))
         self._tasks.append(asyncio.create_task(LingeringAccess(server, resources.dialer).run()))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import signal
+import time
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
@@ -50,6 +51,7 @@ class ServerProcess:
         options, secrets = resources.options, resources.secrets
         self._resources, self._replica = resources, replica
         self._version = version("shardkv")
+        self._started_at = time.monotonic()
         self._audit = AuditLog(None if options.audit == STDERR else options.data / AUDIT_FILE)
         self._tasks: list[asyncio.Task[None]] = []  # These run in the background until the shutdown.
         # A signal resolves this future, and the fault that stops the replica fails it.
@@ -137,6 +139,7 @@ class ServerProcess:
             cluster=self._resources.options.cluster,
             knows_processes=self._authorizer.authenticates_processes,
             version=self._version,
+            uptime_seconds=int(time.monotonic() - self._started_at),
             secrets=secrets.ids,
             connections=self._frontend.listener.acceptor.status(),
             latency=self._resources.metrics.latency(),
