@@ -84,7 +84,6 @@ async def test_a_host_can_stop_only_if_all_of_its_nodes_can(world):
 
 @with_nodes(slots=(1, 1, 1))
 async def test_a_fixed_number_of_groups_keeps_new_nodes_from_creating_one_at_the_newest_level(world):
-    """These are the commands of "Rolling back" in docs/upgrading.md."""
     console = Console(world)
 
     async def levels():
