@@ -26,7 +26,6 @@ from typing import NamedTuple
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import Config, Gid, KeyRange, Shard, ShardId, inside
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.status import Span
 from shardkv.wire.util.key_text import range_arguments
@@ -97,11 +96,6 @@ class Reassignment:
             after_last = bisect_left(copies, end, key=_start_of) if end else len(copies)
             self._assign((start, end), copies[first:after_last])
         self.next_shard = next(self._new_ids)
-        self.lines += [
-            f"group {holdings.group.gid} needs feature level {Feature.REASSIGNMENTS.level} for this, and "
-            "rises to it, which rules out a rollback"
-            for holdings in self.below_level()
-        ]
 
     def includes(self, keys: KeyRange) -> bool:
         return self.keys.overlaps(keys.start, keys.end)
@@ -120,31 +114,16 @@ class Reassignment:
                 "down. If that does not help, see what would be lost with --data-is-lost in place of --yes",
             )
 
-    def below_level(self) -> list[pb.Holdings]:
-        """The groups that must raise their feature level for this plan."""
-        return [each for each in self._involved() if each.level < Feature.REASSIGNMENTS.level]
-
     def missing_halts(self) -> list[tuple[pb.Claim, pb.Halt]]:
-        """The groups that must halt shards or raise their level before the change may be proposed."""
-        upgrades = [(each.group, pb.Halt(num=self._num)) for each in self.below_level()]
+        """The groups that must halt shards before the change may be proposed."""
         halts = []
-        for holdings in self._involved():
+        for holdings in self._found:
             if shards := [each.shard for each in self._affected(holdings) if each.halted_for != self._num]:
                 halts.append((holdings.group, pb.Halt(num=self._num, shards=shards)))
-        # The levels rise first, so that no shard is halted if one of them cannot.
-        return upgrades + halts
+        return halts
 
     def _affected(self, holdings: pb.Holdings) -> list[pb.HeldShard]:
         return [each for each in holdings.held if self.keys.overlaps(each.start, each.extent_end)]
-
-    def _involved(self) -> list[pb.Holdings]:
-        owners = {shard.gid for shard in self.shards}
-        ids = {shard.id for shard in self.shards}
-        return [
-            each
-            for each in self._found
-            if each.group.gid in owners or self._affected(each) or ids.intersection(each.stuck_shards)
-        ]
 
     def _assign(self, span: Span, copies: Sequence[_Copy]) -> None:
         """Make the new shards of a range from the copies within it. No copy crosses its ends."""

@@ -177,9 +177,8 @@ async def test_no_user_returns_without_the_revocations(world: World) -> None:
     with pytest.raises(BackupError, match=r"stays closed.*access control were not restored"):
         await restore_users(session_of(world), SAVED)
 
-    server.host.preflight = mock.AsyncMock(return_value="")
-    with mock.patch.object(server._admin, "allow_revocations", return_value="a controller was skipped"):
-        _, left = await restore_users(session_of(world), saved)
+    server.host.preflight = mock.AsyncMock(return_value="a controller was skipped")
+    _, left = await restore_users(session_of(world), saved)
     assert "a controller was skipped" in left
     restored = server.machine.accounts
     assert restored.disabled_users == saved.users and restored.revoked == saved.revoked

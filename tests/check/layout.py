@@ -15,7 +15,10 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 
 import shardkv
+from shardkv.shardctrler import machine as controller_state
 from shardkv.wire.calls import METHODS
+from shardkv.wire.kv import features
+from shardkv.wire.kv.features import Feature
 from tests.check.pages import PAGES
 from tests.check.sources import MOUNTED, PACKAGES, Import, Source, dotted
 
@@ -299,6 +302,12 @@ MAY_SLEEP = (
     "shardkv/storage/tables.py",
 )
 # This limit does not apply to the benchmarks, whose long calls list the words of a command line.
+REPLAY_STORED_STATE = ("shardkv/state/", "shardctrler/machine.py", "shardkv/backup/")
+OLD_CONTROLLER_LEVELS = {
+    name
+    for name, level in vars(controller_state).items()
+    if name.endswith("_LEVEL") and level <= controller_state.FLOOR
+}
 MAX_POSITIONAL_ARGUMENTS = 9
 
 
@@ -678,6 +687,18 @@ def modules_ask_only_for_their_own_logger(source: Source) -> Iterator[str]:
                 yield "use `logging.getLogger(__name__)`"
 
 
+def only_state_machines_know_old_levels(source: Source) -> Iterator[str]:
+    """Nothing serves below the floor, so only code that replays or copies stored state may test such levels."""
+    if source.name.startswith(REPLAY_STORED_STATE):
+        return
+    for node in ast.walk(source.tree):
+        if isinstance(node, ast.Attribute) and dotted(node.value) == "Feature":
+            if node.attr in Feature.__members__ and Feature[node.attr].level <= features.FLOOR:
+                yield f"line {node.lineno}: every serving group has Feature.{node.attr}"
+        elif isinstance(node, ast.alias) and node.name in OLD_CONTROLLER_LEVELS:
+            yield f"line {node.lineno}: all serving controllers have {node.name}"
+
+
 def every_file_has_a_docstring(source: Source) -> Iterator[str]:
     """Outside `server/` and `access/`, a long file is fine if its first sentence still describes all of it."""
     if not ast.get_docstring(source.tree):
@@ -706,6 +727,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     long_calls_use_keywords,
     server_files_stay_short,
     modules_ask_only_for_their_own_logger,
+    only_state_machines_know_old_levels,
     every_file_has_a_docstring,
 )
 

@@ -329,7 +329,7 @@ def compare_paths(condition: Condition, seed: int) -> None:
     assert condition.shows.name in fast.outcomes()
 
 
-@pytest.mark.parametrize(("seed", "name"), list(enumerate(CONDITIONS)))
+@pytest.mark.parametrize(("seed", "name"), list(enumerate(CONDITIONS, 2)))
 def test_the_fast_paths_decline_or_give_the_results_of_the_general_paths(seed: int, name: str) -> None:
     compare_paths(CONDITIONS[name], seed)
 

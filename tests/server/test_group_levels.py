@@ -17,6 +17,7 @@ from shardkv.wire.status import ReplicaStatus
 from tests.helpers.cases import cases
 from tests.server.feature_levels import join_as_old_group, request_level, settled_levels, supporting
 from tests.shardctrler.older_controllers import founded_by_an_earlier_release
+from tests.sim.faults.disasters import Survivor
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
@@ -104,6 +105,35 @@ def test_an_old_group_rises_to_the_floor_although_a_member_is_dead(level: int) -
         assert await settled_levels(world) == {FLOOR}
 
     scenario()
+
+
+@in_empty_world(replicas=1)
+async def test_a_group_rises_again_if_a_recovery_has_lost_the_entry(world: World) -> None:
+    await stop_old_group(world, 4)
+    survivor = Survivor(world, 1)
+    await world.start_all()
+    clerk = world.clerk()
+    await clerk.put("old", "lost")
+    lost_version = (await clerk.get_entry("old")).version
+    await survivor.recover()
+    await clerk.put("old", "new")
+    assert running_levels(world) == {FLOOR}
+    assert (await clerk.get_entry("old")).version > lost_version
+
+
+@in_empty_world()
+async def test_a_shard_moves_between_the_floor_and_the_newest_level(world: World) -> None:
+    await join_as_old_group(world, FLOOR)
+    await world.join(2)
+    clerk = world.clerk()
+    for gid in 2, 1, 2:
+        await clerk.put("key", f"before {gid}", ttl=1000)
+        before = await clerk.get_entry("key")
+        await world.move(1, gid)
+        await world.settle()
+        after = await clerk.get_entry("key")
+        assert (after.value, after.version) == (before.value, before.version) and after.ttl > 900
+    assert (running_levels(world, 1), running_levels(world, 2)) == ({FLOOR}, {LEVEL})
 
 
 @in_empty_world()

@@ -12,7 +12,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.server import log_readers
 from shardkv.server.reports.group_report import BEYOND_ANY_LOG, ArchiverPosition
-from shardkv.server.restore import ARCHIVER_WAIT_SECONDS, restore_chunk, restore_step
+from shardkv.server.restore import ARCHIVER_WAIT_SECONDS, restore_chunk
 from shardkv.server.state_views import read_log
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.shard_map import Change
@@ -209,11 +209,5 @@ async def test_a_chunk_of_a_restore_waits_a_while_for_a_lagging_archiver(
     replica = Replica()
     replica.is_leader, replica.backlog.has_lagging_reader = is_leader, True
     asyncio.get_running_loop().call_later(lag_seconds, setattr, replica.backlog, "has_lagging_reader", False)
-    await restore_chunk(replica, replica.machine, chunk_of(kind), Limits(), lambda: None, asyncio.Lock())
+    await restore_chunk(replica, replica.machine, chunk_of(kind), Limits(), asyncio.Lock())
     assert world_time() == pytest.approx(wait_seconds, abs=0.1)
-
-
-@in_virtual_time
-async def test_a_restore_learns_the_level_of_a_group_before_it_locks_a_shard():
-    replica, look = OneReplica(level=5), pb.RestoreStep(kind=pb.RestoreStep.LOOK).SerializeToString()
-    assert pb.RestoreReply.FromString(await restore_step(replica, replica.machine, look, None)).level == 5

@@ -16,6 +16,7 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Change, Split
+from shardkv.shardctrler.shardctrler_pb2 import AdminReply
 from shardkv.state import commands, deduplication
 from shardkv.state.ownership import State
 from shardkv.wire.kv import frames
@@ -199,7 +200,7 @@ REJOINED = Change(2, joined=(replace(TWO, joined=2),))
 @in_virtual_time
 async def test_a_group_claims_a_new_join_of_its_id_before_it_learns_it():
     async with Target() as leader:
-        leader.controllers.claim = controller_double(claim=[REJOINED.num]).claim
+        leader.controllers.claim = controller_double(claim=[AdminReply(num=REJOINED.num)]).claim
         leader.controllers.log.append(REJOINED)
         await asyncio.sleep(1.0)
         claim = commands.claimed(leader.machine.incarnation, REJOINED.num)

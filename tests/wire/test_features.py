@@ -2,8 +2,9 @@
 
 import re
 
+from shardkv.process.serving.version_check import PREVIOUS_RELEASE
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import FRAME_VERSIONS, LEVEL, RELEASE_LEVELS, Feature
+from shardkv.wire.kv.features import FLOOR, FRAME_VERSIONS, LEVEL, RELEASE_LEVELS, Feature
 from tests.check.sources import ROOT
 
 
@@ -24,3 +25,8 @@ def test_levels_ascend_without_gaps_to_the_newest_frame_version():
     assert levels == sorted(levels) and set(levels) == set(range(1, LEVEL + 1))
     assert all(FRAME_VERSIONS[feature.level] == feature.frame_version for feature in Feature)
     assert FRAME_VERSIONS[LEVEL] == frames.VERSION
+
+
+def test_the_floor_is_the_level_of_the_previous_release():
+    assert RELEASE_LEVELS[".".join(map(str, PREVIOUS_RELEASE))] == FLOOR
+    assert FRAME_VERSIONS[FLOOR] == frames.VERSION, "the write path must postpone newer frames with NOT_YET"
