@@ -302,7 +302,13 @@ MAY_SLEEP = (
     "shardkv/storage/tables.py",
 )
 # This limit does not apply to the benchmarks, whose long calls list the words of a command line.
-REPLAY_STORED_STATE = ("shardkv/state/", "shardctrler/machine.py", "shardkv/backup/")
+# These replay or copy stored state, or prepare it for the rise to the floor.
+KNOW_OLD_LEVELS = (
+    "shardkv/state/",
+    "shardctrler/machine.py",
+    "shardkv/backup/",
+    "shardkv/server/feature_levels.py",
+)
 OLD_CONTROLLER_LEVELS = {
     name
     for name, level in vars(controller_state).items()
@@ -688,8 +694,8 @@ def modules_ask_only_for_their_own_logger(source: Source) -> Iterator[str]:
 
 
 def only_state_machines_know_old_levels(source: Source) -> Iterator[str]:
-    """Nothing serves below the floor, so only code that replays or copies stored state may test such levels."""
-    if source.name.startswith(REPLAY_STORED_STATE):
+    """Nothing serves below the floor, so only code that handles stored state may test such levels."""
+    if source.name.startswith(KNOW_OLD_LEVELS):
         return
     for node in ast.walk(source.tree):
         if isinstance(node, ast.Attribute) and dotted(node.value) == "Feature":
