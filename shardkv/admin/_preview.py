@@ -37,9 +37,9 @@ class Size:
         is_partial = any(part.is_partial for part in parts)
         return Size(sum(part.bytes for part in parts), sum(part.keys for part in parts), is_partial)
 
-    def halves(self) -> tuple[Size, Size]:
-        """The sizes below and above the median key, if all keys are equally large."""
-        lower_keys = self.keys // 2
+    def halves(self, share_below: float) -> tuple[Size, Size]:
+        """The sizes below and above a split key, if all keys are equally large."""
+        lower_keys = round(self.keys * share_below)
         lower_bytes = self.bytes * lower_keys // max(self.keys, 1)
         lower = Size(lower_bytes, lower_keys, self.is_partial)
         return lower, Size(self.bytes - lower_bytes, self.keys - lower_keys, self.is_partial)
@@ -104,20 +104,21 @@ class Preview:
             show("waiting for the sizes of the shards")
             await asyncio.sleep(POLL_INTERVAL_SECONDS[0])
 
-    def _apply(self, change: Change) -> None:
+    def _apply(self, change: Change, share_below: float = 0.5) -> None:
         self.after.apply(change)
         self.changes.append(change)
         if split := change.split:
-            lower, upper = self.sizes_after[split.shard].halves()
+            lower, upper = self.sizes_after[split.shard].halves(share_below)
             self.sizes_after |= {split.shard: lower, split.new_shard: upper}
         self.move_sizes |= {(change.num, move.shard): self.sizes_after[move.shard] for move in change.moves}
 
     async def _spread(self, served: Collection[ShardId], timeout: float, show: Show) -> None:
         """Add the splits and the rebalance of `spread_shards`, which splits only what the new owners serve."""
 
-        async def split(shard: Shard, key: bytes) -> Config:
+        async def split(shard: Shard, key: bytes, share_below: float) -> Config:
             split_count = len(self.after.by_id) - len(self.before.by_id)
-            self._apply(planner.split(self.after, shard.id, key, self._plan.next_shard + split_count))
+            new_shard = self._plan.next_shard + split_count
+            self._apply(planner.split(self.after, shard.id, key, new_shard), share_below)
             return self.after
 
         config, sizes = self.after, self.sizes_after

@@ -8,6 +8,7 @@ request. If the command is interrupted, the map is valid, and `admin rebalance` 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import takewhile
@@ -92,7 +93,7 @@ async def _spread(
     candidates = await _candidates(session, timeout, wait_timeout, show)
     config = await controller.query(None, timeout)
 
-    async def split(shard: Shard, key: bytes) -> Config:
+    async def split(shard: Shard, key: bytes, share_below: float) -> Config:
         await controller.change(pb.AdminRequest(split=pb.SplitShard(shard=shard.id, key=key)), timeout)
         after = await controller.query(None, timeout)
         # No operator chose this boundary, so automatic balancing may remove it.
@@ -110,24 +111,27 @@ async def split_largest(
     session: Session,
     config: Config,
     candidates: list[SplitCandidate],
-    split: Callable[[Shard, bytes], Awaitable[Config]],
+    split: Callable[[Shard, bytes, float], Awaitable[Config]],
     timeout: float,
     show: Show,
     can_read: bool = True,
 ) -> Config:
     """Split the largest candidates until there are as many shards as groups, and return the resulting map.
 
-    `split` makes one split, and returns the map after it. Unless it `can_read` them, the shards count as empty.
+    `split` makes one split, given the share of the shard's keys below it, and returns the map after it. Unless
+    this function `can_read` them, the shards count as empty.
     """
     async with AsyncShardClerk(session.addresses, timeout, dialer=session.dialer) as clerk:
         while candidates and len(config.by_id) < len(config.groups):
             largest = max(candidates, key=SplitCandidate.priority)
             candidates.remove(largest)
             shard = largest.shard
-            key, keys = await _median(clerk, largest, timeout, show) if can_read else (b"", 0)
-            if not (key := key or midpoint(shard.start, shard.end)):
+            key, below, keys = midpoint(shard.start, shard.end), 0, 0
+            if can_read:
+                key, below, keys = await _median(clerk, largest, timeout, show)
+            if not key:
                 continue
-            config = await split(shard, key)
+            config = await split(shard, key, below / keys if keys else 0.5)
             lower, upper = config.lookup_below(key), config.lookup(key)
             size = largest.size // 2 if keys > 2 else 0  # A single key cannot be divided again.
             candidates += [SplitCandidate(half, size, keys // 2) for half in (lower, upper)]
@@ -162,9 +166,10 @@ async def _candidates(
 
 async def _median(
     clerk: AsyncShardClerk, candidate: SplitCandidate, timeout: float, show: Show
-) -> tuple[bytes, int]:
-    """Return a split key that halves the shard's keys (empty if there is none), and the number of keys.
+) -> tuple[bytes, int, int]:
+    """Return a split key (empty if there is none), the number of keys below it, and the number of all keys.
 
+    It is the boundary nearest to the median that shows no whole key, or else the middle of the shard's range.
     If the keys cannot be counted within `timeout`, the split key is the counted one closest to the median.
     """
     shard = candidate.shard
@@ -187,7 +192,8 @@ async def _median(
     keys = [key async for key in clerk.scan(start, shard.end, limit + SIBLING_KEYS, keys_only=True)]
     by_distance = sorted(range(1, len(keys)), key=lambda at: abs(at - (limit - 1)))
     boundaries = (boundary_between(keys[at - 1], keys[at])[:MAX_SPLIT_KEY_BYTES] for at in by_distance)
-    return next((key for key in boundaries if key > shard.start), b""), total
+    key = next((key for key in boundaries if key > shard.start), b"") or midpoint(shard.start, shard.end)
+    return key, min(before + bisect_left(keys, key), total), total
 
 
 def midpoint(start: bytes, end: bytes) -> bytes:

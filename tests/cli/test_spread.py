@@ -85,7 +85,7 @@ async def test_join_says_so_if_no_shard_can_be_split(world: World) -> None:
 
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_join_continues_if_another_operator_makes_the_same_split(world: World) -> None:
-    async def overtaken(*arguments: Any) -> tuple[bytes, int]:
+    async def overtaken(*arguments: Any) -> tuple[bytes, int, int]:
         if len((await world.config()).by_id) == 1:
             await world.split(1, midpoint(b"", b""))
         return await median(*arguments)
