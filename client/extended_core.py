@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from random import Random
-from weakref import WeakSet
 
 from shardkv.client.change_history.clock_error import ClockProbe
 from shardkv.client.change_history.pager import HistoryPager, PastChange
@@ -32,7 +31,6 @@ class ExtendedCore(ClerkCore):
         super().__init__(controllers, dialer, rng, after_callers)
         router, send_request = self._router, start_call_of(dialer)
         self._watches = WatchManager(dialer, router, rng)
-        self._queued_watches = WeakSet[WatchManager]()
         self.renewals = RenewalScheduler()
         self.keep_alive = LeaseKeepAlive(self, self._clerk_id, rng, send_request, router, self.renewals)
         self.job_clock = JobClock(rng)
@@ -62,17 +60,8 @@ class ExtendedCore(ClerkCore):
         await self.read_history(probe, timeout)
         return probe.behind_seconds
 
-    async def queued_watch(self, span: Span) -> WatchBuffer:
-        """Start a queued watch, whose watchers are notified one at a time. The shard map must be loaded."""
-        if self._closed:
-            raise ClerkClosed("the clerk is closed")
-        manager = WatchManager(self._dialer, self._router, self.rng, is_queued=True)
-        self._queued_watches.add(manager)
-        return manager.begin(self._controller.cluster, span, None)
-
     async def _end_streams(self) -> None:
-        for manager in (self._watches, *self._queued_watches):
-            await manager.close()
+        await self._watches.close()
 
     async def _give_up_holdings(self) -> None:
         # The keep-alive may have waiters and releases under way, even if it holds no lease.

@@ -165,17 +165,16 @@ class Operation:
         """Return the clerk's previous write to `key`, which is one of the keys that this operation writes."""
         return self.predecessor
 
-    def may_send_or_park(self, frame: int = -1, is_ordered: bool = False) -> bool:
+    def may_send_or_park(self, frame: int = -1) -> bool:
         """Return whether a write may be sent in this frame: its predecessor is finished or ahead of it there.
 
-        Otherwise this parks the write on its predecessor, until that has finished. `is_ordered` means that the
-        frame may have `frames.ORDERED_VERSION`.
+        Otherwise this parks the write on its predecessor, until that has finished.
         """
         predecessor = self.unfinished_predecessor()
-        return predecessor is None or self._may_follow(predecessor, frame, is_ordered)
+        return predecessor is None or self._may_follow(predecessor, frame)
 
-    def _may_follow(self, predecessor: Operation, frame: int, is_ordered: bool) -> bool:
-        self.needs_later_frame = not predecessor.holds_back(self, is_ordered)
+    def _may_follow(self, predecessor: Operation, frame: int) -> bool:
+        self.needs_later_frame = not predecessor.holds_back(self, is_ordered=True)
         if (
             predecessor.frame == frame
             and predecessor.shard == self.shard
@@ -445,11 +444,11 @@ class TransactionOperation(Operation):
     def predecessor_at(self, key: bytes) -> Operation | None:
         return self.predecessor if self._predecessors is None else self._predecessors.get(key)
 
-    def may_send_or_park(self, frame: int = -1, is_ordered: bool = False) -> bool:
+    def may_send_or_park(self, frame: int = -1) -> bool:
         if (self.predecessor is None and not self._predecessors) or self.lane_bits & GUARDED_LANE:
             return True
         predecessors = filter(None, map(self._unfinished_predecessor_at, sorted(self.written)))
-        return all(self._may_follow(predecessor, frame, is_ordered) for predecessor in predecessors)
+        return all(self._may_follow(predecessor, frame) for predecessor in predecessors)
 
     def _unfinished_predecessor_at(self, key: bytes) -> Operation | None:
         """Return the last unfinished write to `key` before this one, and drop the links to finished ones."""

@@ -250,14 +250,14 @@ class KVServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PutIf(self, request, context):
-        """Sets a key if it has the expected version. Below feature level 6, this fails with `refused`.
+        """Sets a key if it has the expected version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteIf(self, request, context):
-        """Deletes a key if it has the expected version. Below feature level 6, this fails with `refused`.
+        """Deletes a key if it has the expected version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -193,14 +193,11 @@ class Reason(Enum):
     DATA_IS_LOST = auto()  # An admin has declared the data of the caller's group lost.
     UNKNOWN_METHOD = auto()  # The group runs a version without this RPC.
     TOO_MANY_CONNECTIONS = auto()  # The user's quota of connections is used up.
-    NO_SHORT_TTLS = auto()  # The group runs a version that cannot read frames with TTLs under one second.
-    NO_VERSIONS = auto()  # The group runs a version that cannot read frames with conditions on versions.
-    NO_ORDERED_EXPIRES = auto()  # The group cannot keep an expire behind an earlier write of its frame.
+    BELOW_FLOOR = auto()  # A group of 0.17 is below feature level 13. Delete in 0.19.
     WRONG_LOGIN = auto()  # The user does not exist, or the token is wrong.
     USERS_NOT_LOADED = auto()  # The server has just started, and cannot check logins yet.
     NOT_CONFIRMED = auto()  # The controllers have not confirmed the group to this replica, so it serves nobody.
     NOT_FOUNDED = auto()  # The node has an empty directory, and has not joined a cluster.
-    FEATURE_NOT_ENABLED = auto()  # Not all replicas of the group are known to support the operation.
     ASSERTION_REJECTED = auto()  # The replica does not let this process call in the name of a user.
     LOOKUP_FAILED = auto()  # There was no reply, and the lookups of all host names have failed.
     INVALID_SERVER_CERTIFICATE = auto()  # We have rejected the server (`certificate_fault`).
@@ -217,9 +214,7 @@ _REASONS = (
     (Code.BAD_REQUEST, NOT_A_CONTROLLER, Reason.NOT_A_CONTROLLER),
     (Code.BAD_REQUEST, DATA_IS_LOST, Reason.DATA_IS_LOST),
     (Code.BAD_REQUEST, "a group has no call ", Reason.UNKNOWN_METHOD),
-    (Code.BAD_REQUEST, "malformed request: the frame has version 5,", Reason.NO_SHORT_TTLS),
-    (Code.BAD_REQUEST, "malformed request: the frame has version 6,", Reason.NO_VERSIONS),
-    (Code.BAD_REQUEST, "malformed request: the frame has version 7,", Reason.NO_ORDERED_EXPIRES),
+    (Code.BAD_REQUEST, "malformed request: the frame has version 7, but the group is", Reason.BELOW_FLOOR),
 )
 _USER_QUOTA = re.compile(r"user \S+ has used up its quota")
 # A rejected login has its phrase at the end of the text, because a failed handshake puts its context first.

@@ -5,19 +5,14 @@ from __future__ import annotations
 import re
 
 UPGRADE_FIRST = "upgrade all servers first"
-NOT_YET_REASON = (
-    f"a replica of the group does not answer, or runs a version without keys that expire: {UPGRADE_FIRST}"
-)
-NO_VERSIONS_REASON = (
-    f"versions of keys need feature level 6, and the group is at a lower level: {UPGRADE_FIRST}, and then "
-    "run `shardkv admin raise-level`"
-)
+OLD_CLERK = "this client is older than the previous release: upgrade its package `shardkv`"
+RAISE_LEVEL = f"{UPGRADE_FIRST}, or run `shardkv admin raise-level` on 0.17"  # Delete in 0.19.
+NOT_YET_REASON = f"the group's feature level is too low for this operation: {RAISE_LEVEL}"
+NO_VERSIONS_REASON = f"versions of keys need feature level 6, and the group is at a lower level: {RAISE_LEVEL}"
 
 # How released servers reject requests that they do not support. They send no code for it. The controllers'
 # replies are part of their replicated state, so even this version cannot reword them.
-_FROM_OLDER_SERVER = re.compile(
-    r"but this server reads \d+ to \d+|ha(s|ve) no call '|: upgrade them first|may not know keys that expire"
-)
+_FROM_OLDER_SERVER = re.compile(r"but this server reads \d+ to \d+|ha(s|ve) no call '|: upgrade them first")
 # A controller says this about an operation that it does not know. Our own clients always send a session.
 _NO_OPERATION = "the request needs an operation and a random session of 16 bytes"
 

@@ -86,22 +86,21 @@ class Snapshots(Driver):
         return self._on_loop_or_undo(count, None)
 
     def _take_snapshot(
-        self, ranges: KeyRanges | None, timeout: float | None, is_optional: bool = False, is_owned: bool = True
+        self, ranges: KeyRanges | None, timeout: float | None, is_owned: bool = True
     ) -> Snapshot:
         """Take a snapshot of `ranges`, or of all that the user may read.
 
-        `is_optional` means that the caller has a fallback, and does not wait for a rolling upgrade. Without
-        `is_owned`, the snapshot outlives this clerk, for use by its token.
+        Without `is_owned`, the snapshot outlives this clerk, for use by its token.
         """
         self._check_caller()
         seconds = self._remaining(self._deadline(timeout))
         pins = WeakSet[_Pin]()
-        take = partial(self._core.snapshots.take, ranges, seconds, not is_optional, pins if is_owned else None)
+        take = partial(self._core.snapshots.take, ranges, seconds, pins if is_owned else None)
         return Snapshot(self, self._on_loop(take), pins)
 
     def _take_snapshot_until(self, ranges: KeyRanges, deadline: float) -> Snapshot:
         """Take an optional snapshot as one step of a call. Its reads and its `close` inherit the deadline."""
-        snapshot = self._take_snapshot(ranges, self._remaining(deadline), is_optional=True)
+        snapshot = self._take_snapshot(ranges, self._remaining(deadline))
         snapshot._final_deadline = deadline
         return snapshot
 
@@ -179,7 +178,7 @@ class Snapshot:
         """Return the value, version and TTL that `key` had in the snapshot, or None if the key was absent.
 
         To write only if none of several keys has changed since the snapshot, pass their versions to
-        `expect_version`. With servers up to 0.8, the version is None.
+        `expect_version`.
         """
         clerk = self._clerk
         deadline = clerk._deadline(self._begin_read(timeout))

@@ -7,7 +7,7 @@ from contextlib import closing
 
 from shardkv.client.change_history.pager import HistoryPager
 from shardkv.client.change_history.plan import Plan
-from shardkv.client.change_history.survey import NoSummary, Survey
+from shardkv.client.change_history.survey import Survey
 from shardkv.client.snapshots.calls import GroupCalls
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.kv.history import HistoryRequest
@@ -22,11 +22,8 @@ class ClockProbe(HistoryPager):
         self.behind_seconds = 0.0  # How far this machine's clock is behind. It is set by the first page.
 
     async def _plan_with(self, config: Config, min_num: int, calls: GroupCalls, deadline: float) -> Plan:
-        request = HistoryRequest(self._span, 0, min_num, [], after_version=0)
+        request = HistoryRequest(self._span, 0, min_num, [])
         with closing(Survey(calls, config, request, deadline)) as survey:
-            try:
-                now_ms = await survey.present_ms()
-            except NoSummary:
-                return Plan({}, {})  # Such a server does not send its time either.
+            now_ms = await survey.present_ms()
         self.behind_seconds = now_ms / 1000 - time.time()
         return Plan({}, {})

@@ -235,9 +235,7 @@ class HistoryPager:
     async def _plan_with(self, config: Config, min_num: int, calls: GroupCalls, deadline: float) -> Plan:
         """The groups reply only once they have learned configuration `min_num`."""
         joins = [(group.gid, group.joined) for group in config.groups.values()]
-        request = HistoryRequest(
-            self._span, self._since_ms, min_num, joins, after_version=0, detail=self._detail
-        )
+        request = HistoryRequest(self._span, self._since_ms, min_num, joins, detail=self._detail)
         return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)
 
     async def _read(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> None:
@@ -249,8 +247,7 @@ class HistoryPager:
             _check_page(log, request, page)
         log.has_begun = True
         self._on_page(log.gid, page)
-        # If a server before 0.17 has become the leader, it sends a divided entry from its start.
-        log.changes.extend(each for each in page.changes if each.version > (request.after_version or 0))
+        log.changes.extend(page.changes)
         is_last = page.upto >= page.through or _is_cut_short(request, page)
         after_version = page.changes[-1].version if page.ends_inside_entry else 0
         following = request._replace(after=page.upto, through=page.through, after_version=after_version)
@@ -342,8 +339,8 @@ def _check_page(log: _GroupLog, request: HistoryRequest, page: HistoryPage) -> N
         raise ChangesLost(
             f"the history is incomplete: group {log.gid} has lost changes during the listing, as in a recovery"
         )
-    # The plan normally knows the gaps from each group's summary (`wire/kv/log_summary.py`). Without one, as
-    # with servers of 0.8, the first request has no `through`, and only the reply to that one can report a gap.
+    # The plan normally knows the gaps from each group's summary (`wire/kv/log_summary.py`). Off the trail, the
+    # first request has no `through`, and only the reply to that one can report a gap.
     if begins_late and not request.through:
         raise ChangesLost(_describe_gap(log.gid, page.covered_from_ms))
 

@@ -24,8 +24,7 @@ of two-phase commit, and `tests/server/test_history_trail.py` in simulated clust
 5. Only the groups on the trail are read, each from where it first held the keys. A broken trail proves nothing
    about who held them, so then every group that replies is read for the whole period.
 
-Two kinds of plan are exempt. A plan with gaps that the caller does not allow has no requests, because no wait
-can close a gap. And servers of 0.8 send no summaries, so all their logs are read to their present ends.
+A plan with gaps that the caller does not allow is exempt. It has no requests, because no wait can close a gap.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import NamedTuple
 
-from shardkv.client.change_history.survey import NoSummary, Survey, Trail
+from shardkv.client.change_history.survey import Survey, Trail
 from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.client.snapshots.coordinator import MIGRATING, SnapshotCoordinator, close_snapshot
@@ -76,13 +75,10 @@ class HistoryPlanner:
     async def plan(self, allows_gaps: bool) -> Plan:
         """Raises ShardKVError, or Retriable if the caller should try again with the latest shard map."""
         with closing(self._new_survey()) as survey:
-            try:
-                trail = await survey.follow_trail()
-                if trail.gaps and not allows_gaps:
-                    return Plan({}, trail.gaps, frozenset(trail.leaving))
-                trail, ends = await self._find_cut(trail)
-            except NoSummary:
-                return await self._plan_without_summaries(survey)
+            trail = await survey.follow_trail()
+            if trail.gaps and not allows_gaps:
+                return Plan({}, trail.gaps, frozenset(trail.leaving))
+            trail, ends = await self._find_cut(trail)
             requests: dict[Gid, HistoryRequest] = {}
             if trail.is_broken:  # Any group may have held the keys, so each one that replies is read.
                 requests = dict.fromkeys(await survey.responsive_groups(), self._request)
@@ -91,12 +87,6 @@ class HistoryPlanner:
             after = summary.after if trail.is_broken else max(summary.after, trail.held_after[gid])
             requests[gid] = self._request._replace(after=after, through=ends.get(gid, summary.through))
         return Plan(requests, trail.gaps, frozenset(trail.leaving))
-
-    async def _plan_without_summaries(self, survey: Survey) -> Plan:
-        """Read the logs of all groups, whose first pages report the gaps."""
-        # A group keeps its log when it joins again, as all do in `rebuild-map`.
-        request = self._request._replace(joins=[*self._request.joins, *await survey.first_joins()])
-        return Plan(dict.fromkeys(self._config.groups, request), {})
 
     async def _find_cut(self, first: Trail) -> tuple[Trail, dict[Gid, int]]:
         """Return the trail to list, and the last entries of those logs that must end before their summaries."""

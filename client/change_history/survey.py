@@ -9,7 +9,7 @@ Every group is asked for a summary of its log, but only those on the *trail* are
 the groups that serve the keys. Each one has recorded when its keys came, and from where: an *arrival*. If that
 was within the period, the trail continues at the source. So no other group can cause a gap. There are two
 bounded waits for other groups: 0.5 s for the source of an older arrival, whose clock is checked, and 5 s for
-all groups if the trail is broken (see below). Only `first_joins`, the fallback for older servers, awaits all.
+all groups if the trail is broken (see below).
 
 For example, a shard has moved from group 1 to 2 before the period, and from 2 to 3 during it. The trail begins
 at group 3, whose arrival leads to group 2. The arrival at group 2 is older than the period, so the trail ends
@@ -39,14 +39,15 @@ from math import inf
 from typing import NamedTuple
 
 from shardkv.client.errors import BadRequest
-from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotsUnsupported
+from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.client.snapshots.coordinator import MIGRATING
 from shardkv.shardctrler.shard_map import Config, Gid, overlap
+from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.history import LAST_ENTRY, HistoryPage, HistoryRequest
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.log_summary import Arrival, LogSummary
 from shardkv.wire.kv.watches import Span
-from shardkv.wire.upgrades import NO_VERSIONS_REASON
+from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.tasks import cancel
 
 NOT_READ = "the history was not read"
@@ -54,10 +55,6 @@ NOT_READ = "the history was not read"
 # A group that is not known to have held the keys is skipped unless it replies within these times.
 CLOCK_CHECK_SECONDS = 0.5  # It gave the keys away before the period, unless its clock is ahead.
 BROKEN_TRAIL_SECONDS = 5.0  # Any group may have held the keys. This outlasts an election.
-
-
-class NoSummary(Exception):
-    """A server runs version 0.8, which sends no summary."""
 
 
 @dataclass
@@ -74,7 +71,7 @@ class Trail:
 
 class _Reply(NamedTuple):
     page: HistoryPage
-    summary: LogSummary | None
+    summary: LogSummary
     # The group's wall clock is ahead of the event loop's clock by an amount between these.
     min_offset_ms: float
     max_offset_ms: float
@@ -108,7 +105,7 @@ class Survey:
         cancel(*self._tasks.values())
 
     async def follow_trail(self) -> Trail:
-        """Raises NoSummary, or Retriable if some keys are between two groups."""
+        """Raises Retriable if some keys are between two groups."""
         tenures = await self._current_tenures()
         while tenures:  # This ends, because the epochs fall with each step.
             tenures += await self._visit(tenures.pop())
@@ -123,11 +120,6 @@ class Survey:
     async def responsive_groups(self) -> list[Gid]:
         """The groups that reply in time for a listing with a broken trail."""
         return [gid for gid in self._tasks if await self._reply_within(gid, BROKEN_TRAIL_SECONDS)]
-
-    async def first_joins(self) -> list[tuple[Gid, int]]:
-        """The gid and the first join (a configuration number) of each group that reports it. Waits for all."""
-        pages = {gid: (await self._reply(gid)).page for gid in self._tasks}
-        return [(gid, page.first_join) for gid, page in pages.items() if page.first_join]
 
     # ---- The trail
 
@@ -266,17 +258,14 @@ class Survey:
         """Request a group's summary, with a page that has no changes."""
         request = self._request._replace(after=LAST_ENTRY, through=LAST_ENTRY)
         page = await read_page(self._calls, gid, request, self._deadline)
-        summary = LogSummary.unpack(page.summary) if page.summary else None
+        summary = LogSummary.unpack(page.summary)
         # The group has read its clock at some time between the start of the survey and now.
         min_offset_ms = page.now_ms - 1000 * self._calls.now()
         max_offset_ms = page.now_ms - 1000 * self._started_at
         return _Reply(page, summary, min_offset_ms, max_offset_ms)
 
     async def _summary(self, gid: Gid) -> LogSummary:
-        summary = (await self._reply(gid)).summary
-        if summary is None:
-            raise NoSummary
-        return summary
+        return (await self._reply(gid)).summary
 
     async def _reply(self, gid: Gid) -> _Reply:
         await self._wait([self._tasks[gid]])
@@ -295,7 +284,7 @@ class Survey:
 
     def _summaries_so_far(self) -> dict[Gid, LogSummary]:
         replies = {gid: self._reply_so_far(gid) for gid in self._tasks}
-        return {gid: reply.summary for gid, reply in replies.items() if reply and reply.summary}
+        return {gid: reply.summary for gid, reply in replies.items() if reply}
 
     async def _wait(self, tasks: Iterable[asyncio.Task[_Reply]], seconds: float | None = None) -> None:
         await asyncio.wait(list(tasks), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
@@ -308,8 +297,8 @@ async def read_page(calls: GroupCalls, gid: Gid, request: HistoryRequest, deadli
     while True:
         try:
             return HistoryPage.unpack(await calls.call_leader(gid, "kv.history", request.pack(), deadline))
-        except SnapshotsUnsupported:  # `GroupCalls` raises this for any call that the server does not know.
-            raise BadRequest(f"group {gid} has no history: {NO_VERSIONS_REASON}") from None
+        except MalformedFrame as error:
+            raise BadRequest(f"the history of group {gid} cannot be read ({error}): {UPGRADE_FIRST}") from None
         except Retriable as error:
             if not await retries.pause(error.retry_after):
                 raise error.as_timeout(NOT_READ) from None

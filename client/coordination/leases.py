@@ -8,7 +8,7 @@ reports success.
 
 A caller waits for its turn in the lock's queue (`lock_queue.py`), and then tries the key that the leader names.
 The leader cannot name one if a semaphore's slots lie in several groups, so the first waiter then watches them
-itself. If the servers are too old to have queues, every waiter does that (`client/legacy.py::LockStreaks`).
+itself.
 
 If an acquisition succeeds after its caller was cancelled or timed out, the key is released as soon as the reply
 arrives.
@@ -27,7 +27,6 @@ from math import inf
 from random import Random
 from typing import Protocol
 
-from shardkv.client import legacy
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.deadlines import clean_up_timeout
@@ -51,11 +50,12 @@ from shardkv.client.transport.router import Router
 from shardkv.client.watches.manager import Reset, WatchBuffer
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.calls import StartCall
-from shardkv.wire.kv.entries import FOR_TRANSACTION, fencing_token_in, is_entry, unpack_entry
+from shardkv.wire.kv.entries import FOR_TRANSACTION, fencing_token_in, unpack_entry
 from shardkv.wire.kv.frames import GET, HOLD, RELEASE, RENEW, TTL, Limits, Status
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS, Action, Outcome, lock_keys
 from shardkv.wire.kv.ttl import MAX_HOLD_MS, MIN_HOLD_MS, NUMBERED, pack_hold, pack_release, pack_renew
 from shardkv.wire.kv.watches import Span
+from shardkv.wire.upgrades import NOT_YET_REASON
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.platform import boot_time
 from shardkv.wire.util.shield import shielded
@@ -107,19 +107,15 @@ class Holder:
     text: str
 
 
-def holder_of(key: bytes, value: bytes, token: int | None) -> Holder:
+def holder_of(key: bytes, value: bytes, token: int) -> Holder:
     """Parse the value of a lock's key. Raises ValueError if it is an ordinary value.
 
-    `token` is the key's fencing token, which is 0 if nobody holds it, and None if an older server does not say.
+    `token` is the key's fencing token, which is 0 if nobody holds it.
     """
     number, space, text = value.partition(b" ")
     has_number = space and number.isdigit() and len(number) <= len(str(1 << 64))
     fence = int(number) if has_number else 0
-    if token is None:
-        is_lock = fence >= legacy.MIN_FENCE
-    else:
-        is_lock = fence > 0 and fence == token
-    if not is_lock:
+    if not fence or fence != token:
         raise _not_a_lock(key)
     return Holder(fence, text.decode(errors="replace"))
 
@@ -233,14 +229,12 @@ class Lease:
         "pending_updates",
         "renew_at",
         "request",
-        "streak_start",
         "valid_until",
     )
 
     def __init__(self, request: LockRequest, key: bytes, on_lost: OnLost, caller: Caller) -> None:
         self.request, self.key, self.on_lost, self.caller = request, key, on_lost, caller
         # When the clerk began to reacquire this key without a break. None if a queue ensures fairness.
-        self.streak_start: float | None = None
         self.fence = 0
         self.is_owned = False
         self.valid_until = self.renew_at = 0.0  # Both are times of `boot_time`.
@@ -295,7 +289,7 @@ class KeepAliveOwner(Protocol):
 
     def submit_internal(self, operation: Operation, traffic_class: int) -> None: ...
 
-    async def queued_watch(self, span: Span) -> WatchBuffer: ...
+    async def watch(self, span: Span, resume_point: None) -> WatchBuffer: ...
 
     def check_process(self) -> None: ...
 
@@ -325,7 +319,6 @@ class LeaseKeepAlive:
         self._locks: dict[bytes, Lease] = {}  # The newest lease of each lock that is held, by its key.
         self._scheduler = scheduler
         self._releases: set[ReplyFuture] = set()
-        self._streaks = legacy.LockStreaks()
         self._reentry_warnings = LogThrottle(OPTIONS.reentry_warning_seconds)
         self.is_closed = False
 
@@ -387,7 +380,6 @@ class LeaseKeepAlive:
         """
         deadline = inf if request.wait is None else self.loop.time() + request.wait
         action = Action.TRY if request.wait == 0 else Action.WAIT
-        streak_start = await self._streaks.before_acquiring(request.keys[0], may_yield=request.wait != 0)
         # Only a waiter that has to look for a free key itself (`Outcome.FIRST`) uses these two.
         watch: WatchBuffer | None = None
         taken: set[bytes] = set()
@@ -414,8 +406,6 @@ class LeaseKeepAlive:
                     for key in keys:
                         lease = new_lease(key)
                         if await self._try_acquire(lease, ends_if_rejected=is_waiting):
-                            if not place.has_queue:
-                                lease.streak_start = self.loop.time() if is_waiting else streak_start
                             return lease
                 except TRANSIENT_ERRORS as error:
                     if not is_waiting:
@@ -437,9 +427,9 @@ class LeaseKeepAlive:
                 elif outcome is Outcome.FIRST:
                     if watch is None:
                         span = min(request.keys), max(request.keys) + b"\0"
-                        watch = await self._owner.queued_watch(span)
-                    interval = OPTIONS.first_waiter_seconds if place.has_queue else legacy.OPTIONS.poll_seconds
-                    await _wait_until_free(watch, request.keys, taken, min(remaining, interval))
+                        watch = await self._owner.watch(span, None)
+                    seconds = min(remaining, OPTIONS.first_waiter_seconds)
+                    await _wait_until_free(watch, request.keys, taken, seconds)
         finally:
             if watch is not None:
                 watch.close()
@@ -494,19 +484,15 @@ class LeaseKeepAlive:
         certificate raises CertificateSuspected before the timeout.
         """
         deadline = self.loop.time() + timeout
-        try:
-            operation, reply = self._submit(TTL, key, FOR_TRANSACTION, READ_TRAFFIC, deadline)
-            async with unless_rejected(operation) if ends_if_rejected else nullcontext():
-                status, data = await reply
-        except BadRequest:
-            status, data = legacy.NO_TTL_REPLY
+        operation, reply = self._submit(TTL, key, FOR_TRANSACTION, READ_TRAFFIC, deadline)
+        async with unless_rejected(operation) if ends_if_rejected else nullcontext():
+            status, data = await reply
         if status == Status.NOT_FOUND:
             return None
-        if is_entry(data):
-            entry = unpack_entry(data)
-            return holder_of(key, entry.value, fencing_token_in(entry))
-        value = await self._get(key, deadline)  # A server of 0.3 has sent only the TTL.
-        return None if value is None else holder_of(key, value, None)
+        entry = unpack_entry(data)
+        if entry.stamp is None:  # Only the stamp tells a lock from an ordinary value.
+            raise BadRequest(NOT_YET_REASON)
+        return holder_of(key, entry.value, fencing_token_in(entry) or 0)
 
     async def update(self, lease: Lease, request: LockRequest) -> None:
         """Replace a registration's value by that of `request`. Raises ShardKVError.
@@ -562,8 +548,7 @@ class LeaseKeepAlive:
         if self._locks.get(lease.key) is lease:
             del self._locks[lease.key]
         was_owned, lease.is_owned = lease.is_owned, False
-        if was_owned and lease.streak_start is not None:
-            self._streaks.on_released(lease.request.keys[0], lease.streak_start)
+
         return self._release(lease) if was_owned else None
 
     def renew_due(self, now: float) -> float | None:

@@ -26,7 +26,7 @@ from shardkv.client.requests import quoted
 from shardkv.client.transport.certificate_rejections import CertificateRejections
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Reason, Rejection, StartCall, Unreachable
+from shardkv.wire.calls import Code, Rejection, StartCall, Unreachable
 from shardkv.wire.kv.lock_queue import (
     NO_TICKET,
     WAITER_BYTES,
@@ -38,6 +38,7 @@ from shardkv.wire.kv.lock_queue import (
     unpack_reply,
 )
 from shardkv.wire.rpc.retries import CallResult, Retries
+from shardkv.wire.upgrades import with_upgrade_hint
 from shardkv.wire.util.backoff import BackoffBounds
 from shardkv.wire.util.tasks import resolve
 
@@ -58,8 +59,6 @@ class QueueOptions:
     # Of a clerk's waiters for one lock, the first ones poll: one for each slot, and this many more. The others
     # cannot be next, so they only keep their tickets.
     spare_pollers: int = 8
-    # A group whose leader has no queues is asked again after this time, because it may have been upgraded.
-    recheck_seconds: float = 5.0
 
 
 OPTIONS = QueueOptions()
@@ -81,7 +80,6 @@ class QueueClient:
 
     def __init__(self, send_request: StartCall, router: Router, probe: Probe, rng: Random) -> None:
         self.send_request, self.router, self.probe, self.rng = send_request, router, probe, rng
-        self.unsupported_until: dict[Gid, float] = {}
         self.pollers: dict[tuple[bytes, int], Pollers] = {}
         self.long_polls = 0
         self.certificate_rejections = CertificateRejections()
@@ -106,7 +104,6 @@ class Place:
         self._reply: asyncio.Future[bytes | Unreachable] | None = None
         self._pollers: Pollers | None = None
         self._is_poller = False
-        self.has_queue = True  # False while the group's leader runs a version without queues.
         self.is_denied = False  # Whether the queue has denied this waiter's last request.
         client.places[self] = None
 
@@ -178,16 +175,11 @@ class Place:
         """Try each replica at most once, beginning with the presumed leader."""
         client = self._client
         _, gid = client.router.lookup(self._first_key)
-        self.has_queue = self._loop.time() >= client.unsupported_until.get(gid, 0.0)
-        if not self.has_queue and not client.is_closed:
-            return QueueReply(Outcome.FIRST)
         addresses = client.router.addresses(gid)
         leader = client.router.leader(gid, client.rng)
         address = ""
         untried = list(addresses)
         tried: set[str] = set()
-        outdated: set[str] = set()  # The replicas that run a version without lock queues.
-        named_leader = ""  # The leader according to the last replica that was none itself.
         rejection = Rejection("no group serves the lock")
         while untried and self._loop.time() < deadline:
             _, routed_gid = client.router.lookup(self._first_key)
@@ -214,27 +206,18 @@ class Place:
                 return self._on_reply(unpack_reply(result.body), action, gid)
             if code is Code.DENIED:
                 # The attempt to take the lock then raises the same error as any other write of the key.
-                self.has_queue = False
                 return QueueReply(Outcome.FIRST)
             if code is Code.BUSY:
                 return result.rejection
+            if code is Code.BAD_REQUEST:
+                raise BadRequest(f"{quoted(self._lock[0])}: {with_upgrade_hint(result.text)}")
             rejection = Rejection(result.reason) if result.error is None else Rejection.of_error(result.error)
-            if code is not Code.BAD_REQUEST:
-                client.router.on_call_failed(gid, address, result.leader, client.rng)
-            if result.rejection.reason is Reason.UNKNOWN_METHOD:
-                outdated.add(address)
-            elif code is Code.BAD_REQUEST:
-                raise BadRequest(f"{quoted(self._lock[0])}: {result.text}")
-            elif code is Code.NOT_LEADER:
-                address = named_leader = result.leader
+            client.router.on_call_failed(gid, address, result.leader, client.rng)
+            if code is Code.NOT_LEADER:
+                address = result.leader
                 rejection = Rejection(f"group {gid} has no leader that replies: {result.reason}")
                 if address and address not in tried and not untried:
                     untried.append(address)
-        # Only the leader keeps the queue, so an outdated follower does not matter if it is known to be one.
-        if outdated and (not named_leader or named_leader in outdated):
-            client.unsupported_until[gid] = self._loop.time() + OPTIONS.recheck_seconds
-            self.has_queue = False
-            return QueueReply(Outcome.FIRST)
         return rejection
 
     def _on_reply(self, reply: QueueReply, action: Action, gid: Gid) -> QueueReply | Rejection:

@@ -123,8 +123,7 @@ class Mirror(Mapping[KeyT, ValueT]):
     def get_entry(self, key: Key) -> Entry[ValueT] | None:
         """Return the value and version of `key`, or None if the mirror lacks it. This contacts no server.
 
-        A watch reports neither TTLs nor locks, so `ttl` is always None, and `is_lock` False. The version is
-        None if the value arrived below feature level 6: open a new mirror after `shardkv admin raise-level`.
+        A watch reports neither TTLs nor locks, so `ttl` is always None, and `is_lock` False.
         """
         self._read_ahead.clear()
         versioned = self._readable_feed().pairs.get(self._stored_key(key))

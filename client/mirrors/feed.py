@@ -29,7 +29,7 @@ from shardkv.client.watches.manager import OPTIONS, Reset, WatchBuffer
 from shardkv.wire.kv.frames import TTL, Status
 from shardkv.wire.util.tasks import running_loop
 
-Versioned = tuple[bytes, int | None]  # A value and its version, which is None below feature level 6.
+Versioned = tuple[bytes, int | None]  # A value and its version, which is None if it is unknown.
 Changes = dict[bytes, Versioned | None]  # None is a deletion.
 
 

@@ -241,8 +241,7 @@ class AsyncQueue(Generic[ValueT]):
         ever, and 0 does not wait. `timeout` applies to each request. An outage that begins during the wait
         causes an error only if it lasts until the end of the wait.
 
-        If the call is interrupted or fails, the jobs that it has claimed are released. Raises BadRequest if the
-        queue's group is below feature level 6 (`shardkv admin raise-level`).
+        If the call is interrupted or fails, the jobs that it has claimed are released.
         """
         check_count("count", count, MAX_TAKE)
         wait_seconds = check_wait(wait)
@@ -373,7 +372,7 @@ class AsyncQueue(Generic[ValueT]):
             parsed = buried.parse(key)
             if parsed is None or parsed.part is not Part.PAYLOAD:
                 continue
-            if entry.version is None:
+            if entry.version is None:  # A group of 0.17 may have no versions yet. Delete in 0.19.
                 raise BadRequest(NO_VERSIONS_REASON)
             yield BuriedJob(key, entry.value, self._translator, entry.version)
 

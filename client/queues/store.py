@@ -12,16 +12,16 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from shardkv.client.entries import EntryReader
+from shardkv.client.entries import entries_by_key
 from shardkv.client.errors import BadRequest
 from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.limits import HIGHEST_LIMITS
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, ClaimRenewal, Operation, TransactionOperation
 from shardkv.client.queues.keys import JobRange, Part
-from shardkv.client.requests import SCAN_PAGE_PAIRS, Request
+from shardkv.client.requests import SCAN_PAGE_PAIRS, Request, in_windows
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.wire.kv.entries import FOR_READ, WireEntry
-from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, Limits, pack_range, unpack_page
+from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, TTL, Limits, pack_range, unpack_page
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 Reply = tuple[int, bytes]
@@ -43,11 +43,11 @@ class Store:
         return KeyPage([key for key, _ in pairs], None if is_last else next_start)
 
     async def read_entries(self, keys: Sequence[bytes], timeout: float) -> dict[bytes, WireEntry | None]:
-        reader = EntryReader(keys, FOR_READ)
-        while requests := reader.next_requests():
-            replies = [self._read(request, timeout) for request in requests]
-            reader.on_replies(await asyncio.gather(*replies))
-        return reader.found
+        found: dict[bytes, WireEntry | None] = {}
+        for window in in_windows(list(dict.fromkeys(keys))):
+            replies = await asyncio.gather(*(self._read((TTL, key, FOR_READ), timeout) for key in window))
+            found |= entries_by_key(window, replies)
+        return found
 
     def transaction(self) -> StoreTransaction:
         return StoreTransaction(self.clerk_core, self._limits.value_bytes)
@@ -95,7 +95,7 @@ class StoreTransaction(AtomicBuilder):
 
 
 def version_of(entry: WireEntry) -> int:
-    """Raises BadRequest if the entry's group has no versions yet."""
+    """Raises BadRequest if a group of 0.17 has no versions yet. Delete in 0.19."""
     if entry.version is None:
         raise BadRequest(f"a queue needs versions, but {NO_VERSIONS_REASON}")
     return entry.version

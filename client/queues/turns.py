@@ -9,7 +9,7 @@ A worker watches until it learns that another one is ahead of it. So a lone work
 neither does one whose servers cannot serve the line.
 
 The leader drops a worker that does not confirm its turn for a second, so a dead or paused one delays jobs by
-that long. Safety never depends on the line: any worker may take a job at any time, as those of 0.9 do.
+that long. Safety never depends on the line: any worker may take a job at any time.
 """
 
 from __future__ import annotations

@@ -25,10 +25,10 @@ from shardkv.client.errors import (
 from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Dialer, Reason, Rejection, is_from_other_cluster
+from shardkv.wire.calls import Code, Dialer, Rejection, is_from_other_cluster
 from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller, Retries
-from shardkv.wire.upgrades import UPGRADE_FIRST
+from shardkv.wire.upgrades import with_upgrade_hint
 from shardkv.wire.util.backoff import BackoffBounds
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -49,12 +49,8 @@ class SnapshotOptions:
     expiry_rounds: int = 3
 
 
-class SnapshotsUnsupported(BadRequest):
-    """A server runs a release without snapshots."""
-
-
 # After these errors, a caller with another way to read should use it: it may get no snapshot for a long time.
-NO_SNAPSHOT = (SnapshotsUnsupported, SnapshotExpired, Busy, OutOfSpace)
+NO_SNAPSHOT = (SnapshotExpired, Busy, OutOfSpace)
 
 
 class Retriable(Exception):
@@ -165,10 +161,8 @@ class GroupCalls:
                 raise with_reason(PermissionDenied(result.text), result.rejection.reason)
             case Code.OUT_OF_SPACE:
                 raise OutOfSpace(f"group {gid}: {result.text}")
-            case Code.BAD_REQUEST if result.rejection.reason is Reason.UNKNOWN_METHOD:
-                raise SnapshotsUnsupported(f"{address} runs a version without snapshots: {UPGRADE_FIRST}")
             case Code.BAD_REQUEST:
-                raise BadRequest(f"{address} rejected the request: {result.text}")
+                raise BadRequest(f"{address} rejected the request: {with_upgrade_hint(result.text)}")
             case Code.BUSY:
                 raise Retriable(f"group {gid}: {result.text}", result.rejection)
             case Code.NOT_LEADER:

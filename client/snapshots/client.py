@@ -23,7 +23,7 @@ from shardkv.client.ranges.fan_out import next_width
 from shardkv.client.requests import CountPager, Request
 from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.runtime.finalizers import call_when_collected
-from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions, SnapshotsUnsupported
+from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator, close_snapshot
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
 from shardkv.client.snapshots.read_ahead import ReadAhead
@@ -73,16 +73,14 @@ class SnapshotClient:
         coordinator = SnapshotCoordinator(self._calls, await self._begin(timeout))
         return await RestartingTask(coordinator.readable_ranges)
 
-    async def take(
-        self, ranges: KeyRanges | None, timeout: float, waits_for_upgrade: bool, pins: Sized | None
-    ) -> SnapshotHandle:
+    async def take(self, ranges: KeyRanges | None, timeout: float, pins: Sized | None) -> SnapshotHandle:
         """See `SnapshotCoordinator`. Raises ShardKVError.
 
         The snapshot does not expire while `pins` is not empty, and is closed once `pins` no longer exists. So
         an interrupted caller leaves none behind. With None, the snapshot outlives this clerk instead.
         """
         deadline = await self._begin(timeout)
-        coordinator = SnapshotCoordinator(self._calls, deadline, waits_for_upgrade)
+        coordinator = SnapshotCoordinator(self._calls, deadline)
         # The task must not keep `pins` alive, nor return a snapshot that has no owner yet.
         pins_ref = None if pins is None else ref(pins)
         taking = RestartingTask(partial(self._take, coordinator, ranges, pins_ref))
@@ -312,7 +310,7 @@ class SnapshotClient:
                     if address != addresses[0]:
                         self._substitutes[part.gid] = address
                     return results
-                except (_Gone, SnapshotsUnsupported):
+                except _Gone:
                     gone.add(address)
                 except Retriable as error:
                     failure = error

@@ -26,7 +26,7 @@ from itertools import pairwise
 from math import ceil
 
 from shardkv.client.errors import ShardKVError, error_for_status
-from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotsUnsupported
+from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire.calls import Rejection
@@ -40,14 +40,14 @@ from shardkv.wire.kv.snapshots import (
     SnapshotReply,
     SnapshotRequest,
 )
-from shardkv.wire.upgrades import UPGRADE_FIRST
+from shardkv.wire.upgrades import NOT_YET_REASON
 
 REASONS = {
     Outcome.PREPARED: "a transaction over several groups holds keys in the range",
     Outcome.RELEASED: "its write barrier timed out, or its leader changed",
     Outcome.NOT_ADMITTED: "its leader changed, or other snapshots have used up the time for write barriers",
     Outcome.UPGRADING: "it is enabling snapshots",
-    Outcome.NOT_YET: f"a replica does not answer, or runs a version without snapshots: {UPGRADE_FIRST}",
+    Outcome.NOT_YET: NOT_YET_REASON,
 }
 MIGRATING = "no group serves some of the keys at the moment"
 
@@ -70,10 +70,8 @@ def cover_exactly(reports: Iterable[KeyRanges], ranges: KeyRanges) -> bool:
 class SnapshotCoordinator:
     """Takes one snapshot, in as many attempts as its deadline allows."""
 
-    def __init__(self, calls: GroupCalls, deadline: float, waits_for_upgrade: bool = True) -> None:
-        """Without `waits_for_upgrade`, a group that cannot enable snapshots yet fails the call at once."""
+    def __init__(self, calls: GroupCalls, deadline: float) -> None:
         self._calls, self._options, self._deadline = calls, calls.options, deadline
-        self._waits_for_upgrade = waits_for_upgrade
         self._id = calls.rng.randbytes(ID_BYTES)
         self._involved: list[Gid] = []  # The groups that may have a barrier or a snapshot under this id.
         self._peers: set[Gid] = set()  # Groups outside the shard map's assignment that may serve the ranges.
@@ -267,8 +265,6 @@ class SnapshotCoordinator:
             return reply
         if reply.outcome is Outcome.RESTORING:
             raise error_for_status(Status.RESTORING)
-        if reply.outcome is Outcome.NOT_YET and not self._waits_for_upgrade:
-            raise SnapshotsUnsupported(f"group {gid}: {REASONS[reply.outcome]}")
         raise _Rejected(gid, reply.outcome)
 
 

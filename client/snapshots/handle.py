@@ -87,7 +87,7 @@ class SnapshotHandle:
     def encode(self) -> str:
         """Return the token. Its first part has no group and no keys, and a checksum as its log index.
 
-        Release 0.5 neither writes nor checks that part, and reads it as a part without keys.
+        The tokens of release 0.5 lack that part.
         """
         parts = (SnapshotPart(NO_GROUP, crc32(self._pack(self.parts)), NO_KEYS), *self.parts)
         return base64.urlsafe_b64encode(self._pack(parts)).decode()

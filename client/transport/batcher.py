@@ -19,7 +19,6 @@ from itertools import count, islice
 from random import Random
 from typing import Protocol
 
-from shardkv.client.legacy import leading_run
 from shardkv.client.operations import NO_SHARD, LoadWrite, Operation, WaitCause
 from shardkv.client.transport.flow_control import FlowControl
 from shardkv.client.transport.options import BatcherOptions
@@ -214,8 +213,6 @@ class Batcher:
             max_operations, max_bytes = flow.frame_limits(len(queue), self._clerk.active_batchers, repeats_key)
         else:
             max_operations, max_bytes = 1, options.max_frame_bytes
-        if self._replies.rejects_conditions:
-            max_operations = leading_run(islice(queue, max_operations))
         # Operations with a deadline before `min_deadline` are shed. 0 turns that check off.
         min_deadline = 0.0
         latency = flow.expected_latency
@@ -232,7 +229,6 @@ class Batcher:
                 latest_deadline = max(operation.deadline for operation in queue)
                 min_deadline = min(min_deadline, latest_deadline)
         frame = next(_frame_numbers)
-        is_ordered = self._clock() >= self._replies.unordered_until
         size = 0
         while queue and len(batch) < max_operations and size < max_bytes:  # Hot path: runs per operation.
             operation = queue.popleft()
@@ -246,7 +242,7 @@ class Batcher:
                 # key are waiting for it.
                 self._shed(operation, latency, now)
                 continue
-            if operation.predecessor is not None and not operation.may_send_or_park(frame, is_ordered):
+            if operation.predecessor is not None and not operation.may_send_or_park(frame):
                 continue
             operation.frame = frame
             operation.sent = True
@@ -324,7 +320,7 @@ class Batcher:
             timeout_seconds = min(remaining - flow.min_rtt, options.max_reported_timeout_seconds)
             timeout_ms = max(1, int(1000 * timeout_seconds))
 
-        # The frame gets the lowest version that can express its operations, so that older servers can read it.
+        # The frame gets the lowest version that can express its operations.
         kinds = bytes(map(kind_of, operations))
         version = frame_version(kinds, map(value_of, operations))
         has_deadline_write = version >= frames.TTL_VERSION and not frames.DEADLINE_KINDS.isdisjoint(kinds)
@@ -342,8 +338,6 @@ class Batcher:
             version,
             timeout_ms,
         )
-        if version == frames.SHORT_TTL_VERSION:
-            frame = self._replies.ttl_rounding.apply(frame, now)
 
         address, method = self._replicas.select(addresses)
         on_reply = partial(self._replies.on_reply, operations, sections, addresses, address, now, len(frame))

@@ -14,8 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import chain, filterfalse
-from math import inf
+from itertools import chain
 from operator import attrgetter
 from random import Random
 from typing import Protocol
@@ -31,8 +30,6 @@ from shardkv.client.errors import (
     error_for_status,
     with_reason,
 )
-from shardkv.client.legacy import OPTIONS as LEGACY_OPTIONS
-from shardkv.client.legacy import TtlRounding, has_condition
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import GroupClocks, Operation, TransactionOperation, WaitCause
 from shardkv.client.requests import quoted
@@ -67,14 +64,14 @@ from shardkv.wire.kv.frames import (
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import MAX_SHARD_BYTES
 from shardkv.wire.rpc.retries import describe_redirect
-from shardkv.wire.upgrades import NO_VERSIONS_REASON, NOT_YET_REASON, with_upgrade_hint
+from shardkv.wire.upgrades import NOT_YET_REASON, RAISE_LEVEL, with_upgrade_hint
 from shardkv.wire.util import backoff
 from shardkv.wire.util.text import format_mib
 
 # The statuses with which a server postpones an operation, and their reasons. It is retried after a backoff.
 DELAYED: dict[int, Rejection] = {
     Status.LOCKED: Rejection("a transaction over several groups holds the key"),
-    Status.NOT_YET: Rejection(NOT_YET_REASON, Reason.FEATURE_NOT_ENABLED),
+    Status.NOT_YET: Rejection(NOT_YET_REASON),
 }
 
 # Applies a parsed reply to the operations of its frame.
@@ -167,10 +164,6 @@ class ReplyHandler:
         # The frame that is being delivered still counts as in flight for this long.
         self._slot_hold_seconds = 0.0
         self.last_served_at = 0.0  # When a reply last had the result of an operation.
-        self.ttl_rounding = TtlRounding()
-        # Until then, the batcher sends no frame of `ORDERED_VERSION`, because the group has rejected one.
-        self.unordered_until = -inf
-        self.rejects_conditions = False  # Whether the last frame with conditions on versions met an old server.
         self.is_closed = False
 
     # ---- Receiving replies
@@ -270,8 +263,6 @@ class ReplyHandler:
             if served > 1 and not _is_one_slice(sections, served, size):
                 for operation in chain.from_iterable(sections.values()):
                     operation.on_sliced_reply()
-        if self.rejects_conditions and any(map(has_condition, chain.from_iterable(sections.values()))):
-            self.rejects_conditions = False  # This server has accepted a condition.
         for ((shard, _), members), reply in zip(sections.items(), replies, strict=True):
             self._on_section(shard, members, reply, sections)
 
@@ -319,14 +310,10 @@ class ReplyHandler:
                 self.retry(
                     operations, describe_redirect(address, text), immediately=True, cause=WaitCause.NO_LEADER
                 )
-            case Code.BAD_REQUEST if rejection.reason is Reason.NO_SHORT_TTLS:
-                self.ttl_rounding.on_rejected(self._clock())
-                self.retry(operations, f"{address} does not support TTLs under 1 s", immediately=True)
-            case Code.BAD_REQUEST if rejection.reason is Reason.NO_ORDERED_EXPIRES:
-                self.unordered_until = self._clock() + LEGACY_OPTIONS.order_expires_seconds
-                self.retry(operations, f"{address}: {text}", immediately=True)
-            case Code.BAD_REQUEST if rejection.reason is Reason.NO_VERSIONS:
-                self._on_conditions_rejected(operations, address)
+            case Code.BAD_REQUEST if rejection.reason is Reason.BELOW_FLOOR:
+                # A leader of 0.17 also says this until it has replayed its log, so it is not final.
+                # Delete in 0.19.
+                self.retry(operations, f"{address}: {text}: {RAISE_LEVEL}")
             case Code.BAD_REQUEST:
                 self._reject(
                     operations, BadRequest, f"{address} refused the request: {with_upgrade_hint(text)}"
@@ -380,18 +367,6 @@ class ReplyHandler:
         # If the wait is too long for these operations, end it earlier: others may still be in time.
         hold = wait if wait < remaining else wait - max(remaining, 0.0)
         return min(hold, self._options.max_slot_hold_seconds)
-
-    def _on_conditions_rejected(self, operations: tuple[Operation, ...], address: str) -> None:
-        """Fail the operations that an old server cannot read, and retry the others of their frame."""
-        self.rejects_conditions = True
-        conditional = list(filter(has_condition, operations))
-        others = tuple(filterfalse(has_condition, operations))
-        for shard in {operation.shard for operation in conditional}:
-            # The server gave no redirect, although the shard may have moved to a group with versions.
-            self._clerk.on_wrong_group(shard, self._gid, 0, ())
-        self._reject(conditional, BadRequest, NO_VERSIONS_REASON)
-        if others:
-            self.retry(others, f"{address} does not support versions of keys", immediately=True)
 
     # ---- Outcomes of single operations
 
@@ -476,10 +451,6 @@ class ReplyHandler:
         for status, waiting in delayed.items():
             cause = WaitCause.LOCKED_KEY if status == Status.LOCKED else None
             min_delay = self._crowd_backoff(waiting)
-            if status == Status.NOT_YET and self._are_about_to_time_out(waiting, min_delay):
-                # A last attempt could leave the outcome unknown, and their callers could then not fall back to
-                # an older operation.
-                min_delay += self._options.max_unreachable_backoff_seconds
             self.retry(tuple(waiting), DELAYED[status], min_delay=min_delay, cause=cause)
         if scattered:
             self._clerk.on_wrong_group(shard, self._gid, 0, ())
@@ -513,11 +484,6 @@ class ReplyHandler:
         return type(error)(f"{subject}: {error}")
 
     # ---- Retries
-
-    def _are_about_to_time_out(self, waiting: Sequence[Operation], min_delay: float) -> bool:
-        """Whether the reply to another attempt may come after the deadlines of all these operations."""
-        max_delay = max(min_delay, 2 * self._options.backoff_seconds[1])  # This allows for the jitter.
-        return max(map(_deadline_of, waiting)) < self._clock() + max_delay + self._flow.needed_seconds()
 
     def _crowd_backoff(self, waiting: Sequence[Operation]) -> float:
         """The backoff of postponed operations that keeps thousands of them from using up the leader's CPU.

@@ -67,7 +67,7 @@ def held_bytes(body: Body, value_sizes: ValueSizes) -> dict[bytes, int]:
 def fits_one_operation(body: Body, max_bytes: int) -> bool:
     """Return whether to send a transaction as one operation, if one group serves all its keys.
 
-    Servers up to 0.16 reject an operation above `max_bytes`, their limit for a value. So a larger one is sent
+    One above `max_bytes`, the limit for a value, would make a large log entry. So it is sent in one piece
     only if it has a value that no part could hold.
     """
     if body.count > MAX_PART_KEYS:

@@ -25,7 +25,7 @@ from math import inf
 from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from shardkv.client._async.driver import try_acquire
-from shardkv.client.entries import Entry, EntryReader, to_entry
+from shardkv.client.entries import Entry, entries_by_key, to_entry
 from shardkv.client.errors import (
     BadRequest,
     Busy,
@@ -58,6 +58,7 @@ from shardkv.client.requests import (
     Ttl,
     check_key,
     check_keys,
+    in_windows,
     pack_increment,
     quoted,
     scan_range,
@@ -65,7 +66,7 @@ from shardkv.client.requests import (
     with_ttl,
 )
 from shardkv.client.snapshots.api import AsyncSnapshots
-from shardkv.client.snapshots.calls import NO_SNAPSHOT, SnapshotsUnsupported
+from shardkv.client.snapshots.calls import NO_SNAPSHOT
 from shardkv.client.txn.atomic import AtomicBuilder, Outcome, check_body
 from shardkv.client.txn.blocks import current_owner, ends_block
 from shardkv.client.txn.buffer import (
@@ -90,11 +91,12 @@ from shardkv.client.txn.reservations import (
     call_on_loop,
     footprint_of,
 )
-from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, WireEntry
-from shardkv.wire.kv.frames import INCR, PUT, Status
+from shardkv.wire.kv.entries import FOR_BOTH, WireEntry
+from shardkv.wire.kv.frames import INCR, PUT, TTL, Status
 from shardkv.wire.kv.transactions import Body, fingerprint, unpack_write_results, without_ttl
 from shardkv.wire.kv.versions import conditions_of, expected_version
 from shardkv.wire.kv.watches import Span
+from shardkv.wire.upgrades import NOT_YET_REASON
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -377,14 +379,13 @@ class AsyncTransactions(AsyncSnapshots):
     async def _read_entries(
         self, keys: list[bytes], purpose: bytes, timeout: float | None
     ) -> dict[bytes, WireEntry | None]:
-        reads = EntryReader(keys, purpose)
         deadline = self._deadline(timeout)
-        while requests := reads.next_requests():
-            replies = await self._submit_many(
-                requests, READ_TRAFFIC, self._remaining(deadline), return_errors=True
-            )
-            reads.on_replies(replies)
-        return reads.found
+        found: dict[bytes, WireEntry | None] = {}
+        for window in in_windows(list(dict.fromkeys(keys))):
+            requests = [(TTL, key, purpose) for key in window]
+            replies = await self._submit_many(requests, READ_TRAFFIC, self._remaining(deadline))
+            found |= entries_by_key(window, replies)
+        return found
 
     async def _transact(
         self, body: Body, timeout: float | None, wants_results: bool = False, may_use_snapshot: bool = True
@@ -412,11 +413,10 @@ class AsyncTransactions(AsyncSnapshots):
         except PermissionDenied:
             # A snapshot has neither deadlines nor versions.
             if may_use_snapshot and not (body.writes or body.deadline_keys or conditions_of(body).expected):
-                with suppress(SnapshotsUnsupported):
-                    while self._remaining(deadline) > 0:
-                        with suppress(SnapshotExpired):  # The caller has no snapshot, and any other will do.
-                            return await self._validate_in_snapshot(body, deadline)
-                    raise DeadlineExceeded("the reads were not validated before the timeout") from None
+                while self._remaining(deadline) > 0:
+                    with suppress(SnapshotExpired):  # The caller has no snapshot, and any other will do.
+                        return await self._validate_in_snapshot(body, deadline)
+                raise DeadlineExceeded("the reads were not validated before the timeout") from None
             raise
         except _IMPOSSIBLE_WRITES:
             # Within one group, a failed expectation takes precedence. Across groups, one may have rejected the
@@ -656,8 +656,8 @@ class AsyncTransaction(AsyncTransactionBase):
         change, and neither is a write of the same value, although that raises the version.
 
         The version always belongs to the returned value, so a later `put_if` or `expect_version` can rely on
-        it. It is None if the transaction has written the key, if the value has changed since an earlier `get`
-        or `scan` of the transaction, and with servers up to 0.8.
+        it. It is None if the transaction has written the key, or if the value has changed since an earlier
+        `get` or `scan` of the transaction.
         """
         (entry,) = (await self.get_entries([key])).values()
         return entry
@@ -673,19 +673,12 @@ class AsyncTransaction(AsyncTransactionBase):
             if wanted:
                 with self._wait_guard:
                     timeout = await self._wait_to_read(wanted, deadline)
-                    found = await self._read_stamped_entries(wanted, timeout)
+                    found = await self._clerk._read_entries(wanted, FOR_BOTH, timeout)
                 for key, entry in found.items():
+                    if entry is not None and entry.stamp is None:  # The commit could not validate its TTL.
+                        raise BadRequest(NOT_YET_REASON)
                     self._buffer.record_entry(key, entry)
             return {key: to_entry(self._buffer.entry(data)) for key, data in encoded_keys.items()}
-
-    async def _read_stamped_entries(self, keys: list[bytes], timeout: float) -> dict[bytes, WireEntry | None]:
-        """Read entries with the stamps that the commit validates, and with versions from newer servers."""
-        clerk = self._clerk
-        deadline = clerk._deadline(timeout)
-        found = await clerk._read_entries(keys, FOR_BOTH, timeout)
-        # Servers up to 0.8 send a stamp only to a request for nothing else.
-        unstamped = [key for key, entry in found.items() if entry is not None and entry.stamp is None]
-        return found | await clerk._read_entries(unstamped, FOR_TRANSACTION, clerk._remaining(deadline))
 
     @overload
     async def scan(

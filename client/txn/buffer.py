@@ -380,9 +380,9 @@ class TransactionBuffer:
         read = self._entries.get(key)
         if entry is None or entry.ttl_ms is None:
             return PUT, value
-        if read is not None and read.stamp is not None:
+        if read is not None:
             return PUT_KEEP_TTL, value
-        # The TTL is the transaction's own, or the group is too old for PUT_KEEP_TTL.
+        # The TTL is the transaction's own.
         return WITH_TTL, pack_with_ttl(max(entry.ttl_ms, MIN_TTL_MS), PUT, value)
 
     def value(self, key: bytes) -> bytes | None:
@@ -665,8 +665,8 @@ def _split_served(body: Body, not_served: set[int]) -> tuple[Body, Body | None]:
 
 # ---- Retrying after conflicts
 #
-# A transaction that conflicts and gets no reservation runs again after a backoff. With older servers, callers
-# of one clerk also take turns on a local lock for the key, so that one of them makes progress.
+# A transaction that conflicts and gets no reservation runs again after a backoff. If a group rejects
+# reservations, callers of one clerk also take turns on a local lock for the key, so that one makes progress.
 
 
 L = TypeVar("L")

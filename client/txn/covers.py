@@ -65,7 +65,7 @@ def _pack_covers(writes: Sequence[bytes], reads: Sequence[bytes], ranges: Sequen
     if len(writes) > count:
         write_ranges = [_range_of(key) for key in writes]
         tagged += [(start, end, WRITE_COVER) for start, end in cover(write_ranges, count)]
-    # Servers before 0.8 see only these as writes. They count as reads too, which wait for locks.
+    # These count as reads too, which wait for locks.
     single_writes = writes[:count]
     return _pack(single_writes, single_writes, tagged)
 

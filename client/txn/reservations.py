@@ -137,7 +137,6 @@ class ReservationClient:
         self.loop = asyncio.get_running_loop()
         self.hot: dict[bytes, Footprint] = {}  # Each hot key has the footprint of its last transaction.
         self.rejects_until: dict[Gid, float] = {}  # See `RECHECK_SECONDS`.
-        self.short_polls_until: dict[Gid, float] = {}  # The same for groups that have rejected a long poll.
         # A reservation needs one slot of the clerk. Until its turn, it also needs one of a hot key.
         self.slots = asyncio.Semaphore(MAX_RESERVATIONS)
         self.slots_by_key = WeakValueDictionary[tuple[bytes, frozenset[Gid], bool], Pollers]()
@@ -205,7 +204,6 @@ class Reservation:
         # These times show how long the last attempt ran before its commit. They are `inf` until then.
         self._attempt_began = inf
         self._commit_began = inf
-        self._may_cover = True  # Servers before 0.8 deny a cover that spans several of a user's prefixes.
         self.footprint = Footprint((), ())
         self.has_turn = False  # It stays True after a turn has run out.
         self.has_waited = False  # Whether others were ahead of it in the last `wait`.
@@ -234,7 +232,7 @@ class Reservation:
         If the last attempt has outlasted its turn, this returns False at once, because the next would only
         delay the others.
         """
-        self.footprint = footprint if self._may_cover else footprint._replace(whole=None)
+        self.footprint = footprint
         is_wide = self.footprint.whole is not None
         self._is_guarded = guard or is_wide
         has_lost_twice = guard and self._has_lost_in_turn
@@ -388,7 +386,7 @@ class Reservation:
                 action = Action.JOIN  # It waits only once it has one ticket for all groups, and all reply.
             elif self._is_guarded:
                 action = Action.GUARD
-            elif found == {Outcome.WAITING} and has_time_for_long_polls and self._may_poll_long(parts):
+            elif found == {Outcome.WAITING} and has_time_for_long_polls and len(parts) == 1:
                 action = Action.LONG_WAIT
             else:
                 action = Action.WAIT
@@ -422,10 +420,6 @@ class Reservation:
             if unreachable or self.footprint.whole is None:  # Splitting a wide footprint is costly.
                 parts = self._parts()
         return False
-
-    def _may_poll_long(self, parts: dict[Gid, bytes]) -> bool:
-        gid, *other_gids = parts
-        return not other_gids and self._loop.time() >= self._client.short_polls_until.get(gid, 0.0)
 
     async def _become_poller(self, timeout: float, total_timeout: float | None) -> float:
         """Wait behind the clerk's other transactions, and return how long to poll. Raises TimeoutError."""
@@ -526,9 +520,9 @@ class Reservation:
             payload = pack_request(Request(action, self._id, self._ticket, packed))
             client.send_request(address, METHOD, payload, timeout, partial(resolve, reply))
         replies = zip(parts, self._replies, strict=True)
-        return {gid: self._on_reply(gid, action, await reply) for gid, reply in replies}
+        return {gid: self._on_reply(gid, await reply) for gid, reply in replies}
 
-    def _on_reply(self, gid: Gid, action: Action, reply: bytes | Unreachable) -> Outcome | None:
+    def _on_reply(self, gid: Gid, reply: bytes | Unreachable) -> Outcome | None:
         client = self._client
         if self.has_left:
             return Outcome.DROPPED
@@ -538,16 +532,10 @@ class Reservation:
             outcome, ticket = unpack_reply(result.body)
             self._ticket = max(self._ticket, ticket)
             return outcome
-        if code is Code.BAD_REQUEST and action is Action.LONG_WAIT:  # It is still in the old server's line.
-            client.short_polls_until[gid] = self._loop.time() + RECHECK_SECONDS
-            return Outcome.WAITING
         del self._addresses[gid]
         if code is Code.BUSY:
             return Outcome.DROPPED
-        if code is Code.DENIED and self.footprint.whole is not None:
-            self._may_cover = False
-            return Outcome.DROPPED
-        if code in (Code.BAD_REQUEST, Code.DENIED):  # The server is too old, or the user may only read.
+        if code in (Code.BAD_REQUEST, Code.DENIED):  # For example, the user may only read.
             client.rejects_until[gid] = self._loop.time() + RECHECK_SECONDS
             self.is_rejected = True
             return Outcome.DROPPED

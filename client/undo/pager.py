@@ -10,7 +10,6 @@ too, and a wrong clock on the caller's machine neither misses a recent mistake n
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -114,8 +113,7 @@ class UndoPager(HistoryPager):
         return to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
 
     def _on_page(self, gid: Gid, page: HistoryPage) -> None:
-        wall_ms = page.now_ms or to_wall_ms(time.time())  # A server of 0.8 does not send its time.
-        self._clocks.setdefault(gid, (wall_ms, asyncio.get_running_loop().time()))
+        self._clocks.setdefault(gid, (page.now_ms, asyncio.get_running_loop().time()))
         self._transactions += page.transactions
         self.is_detailed &= page.detailed_from_ms <= self._since_ms
 

@@ -17,12 +17,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from shardkv.client.legacy import MIN_FENCE
 from shardkv.client.undo.pager import TimedChange
 from shardkv.wire.kv.history import PreviousTtl
 from shardkv.wire.kv.versions import ABSENT
 
 MAX_TOKEN_DIGITS = len(str(1 << 64))
+# Fencing tokens follow the clock in microseconds, so a value that begins with a smaller number is no lock.
+MIN_FENCE = 10**12
 
 
 class ChangeFacts(NamedTuple):

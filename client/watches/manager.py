@@ -47,7 +47,7 @@ from shardkv.client.transport.router import Router
 from shardkv.client.watches.outages import WatchOutage
 from shardkv.client.watches.wide_listing import CutSegment
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
-from shardkv.wire.calls import Code, Dialer, Reason, Rejection, Unreachable, WatchStalled
+from shardkv.wire.calls import Code, Dialer, Rejection, Unreachable, WatchStalled
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import (
     UNKNOWN_PREVIOUS,
@@ -64,7 +64,7 @@ from shardkv.wire.kv.watches import (
     unpack_updates,
 )
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller
-from shardkv.wire.upgrades import UPGRADE_FIRST
+from shardkv.wire.upgrades import with_upgrade_hint
 from shardkv.wire.util import backoff, platform
 from shardkv.wire.util.tasks import cancel
 
@@ -77,9 +77,6 @@ LONG_POLL_SECONDS = 10.0  # A replica holds a long poll for up to this long.
 class WatchOptions:
     """The timeouts and buffer limits of a clerk's watches."""
 
-    # A queued watch polls for less than `LONG_POLL_SECONDS`, so that a waiter that has left is soon dropped
-    # from the queue.
-    queued_poll_seconds: float = 3.0
     # The extra time that a long poll is given for its reply.
     reply_grace_seconds: float = 5.0
     # A watch pauses when this many bytes of events are unconsumed.
@@ -284,8 +281,8 @@ class WatchBuffer:
 
     @property
     def has_room(self) -> bool:
-        """Whether the buffer accepts more events. A queued watch accepts only one update at a time."""
-        return self._size < (1 if self._manager.is_queued else OPTIONS.max_buffered_bytes)
+        """Whether the buffer accepts more events."""
+        return self._size < OPTIONS.max_buffered_bytes
 
     @property
     def untaken_bytes(self) -> int:
@@ -431,16 +428,14 @@ class ReplyStamp(NamedTuple):
 class WatchManager:
     """Multiplexes watches onto one long poll per group.
 
-    One manager serves all ordinary watches of a clerk. Each queued watch, which waits for a lock, has its own.
+    One manager serves all watches of a clerk.
     """
 
-    def __init__(self, dialer: Dialer, router: Router, rng: Random, is_queued: bool = False) -> None:
-        """With `is_queued`, watchers of the same keys all poll one replica, which notifies one at a time."""
+    def __init__(self, dialer: Dialer, router: Router, rng: Random) -> None:
         self._caller = ReplicaCaller(dialer)
-        self._router, self._rng, self.is_queued = router, rng, is_queued
+        self._router, self._rng = router, rng
         self._watcher_id = rng.randbytes(WATCHER_BYTES)
         self._loop = asyncio.get_running_loop()
-        self._began = self._loop.time()
         self._watches: dict[WatchBuffer, None] = {}
         self._subscriptions: defaultdict[Gid, dict[Subscription, None]] = defaultdict(dict)
         self._polls: dict[Gid, asyncio.Future[None]] = {}
@@ -671,8 +666,6 @@ class WatchManager:
 
     def _record_failure(self, subscriptions: Sequence[Subscription], gid: Gid) -> None:
         """Begin or continue the outage of these subscriptions. `gid` is the group that has failed, if any."""
-        if self.is_queued:
-            return  # The call that waits has a timeout and errors of its own.
         now = self._loop.time()
         outage = next((each.outage for each in subscriptions if each.outage), None) or WatchOutage(log, now)
         for subscription in subscriptions:
@@ -691,19 +684,17 @@ class WatchManager:
         return [CutSegment(segment, shards, width // max(listings, 1)) for segment in segments]
 
     def _first_replica(self, gid: Gid, addresses: Sequence[str], subscriptions: Iterable[Subscription]) -> str:
-        """The replica to poll first, or "" if none is known. All clerks choose the same one for a queue."""
+        """The replica to poll first, or "" if none is known."""
         if not addresses:
             return ""
         if any(subscription.watch.mode.prefers_leader for subscription in subscriptions):
             leader = self._router.leader(gid, self._rng).address
             if leader in addresses:
                 return leader
-        return min(addresses) if self.is_queued else self._rng.choice(addresses)
+        return self._rng.choice(addresses)
 
     def _hold_seconds(self, subscriptions: Iterable[Subscription]) -> float:
         """Return how long the replica may hold a poll: until the first subscription needs a confirmation."""
-        if self.is_queued:
-            return OPTIONS.queued_poll_seconds
         due_at = min([subscription.due_at for subscription in subscriptions])
         return max(0.0, due_at - self._loop.time())
 
@@ -713,8 +704,7 @@ class WatchManager:
         """Send one long poll."""
         if not address:
             return CallResult.of(address, Unreachable("the group's addresses are unknown", was_sent=False))
-        queued_ms = int(1000 * (self._loop.time() - self._began)) if self.is_queued else None
-        requested = pack_poll(Poll(self._watcher_id, int(1000 * wait), segments, queued_ms, wants_previous))
+        requested = pack_poll(Poll(self._watcher_id, int(1000 * wait), segments, wants_previous))
         stall_seconds = LONG_POLL_SECONDS + OPTIONS.reply_grace_seconds
         result = await self._caller.call(address, "kv.watch", requested, stall_seconds)
         if result.error is not None:
@@ -888,6 +878,4 @@ def _final_error(result: CallResult) -> ShardKVError:
     """The error that ends a watch after a poll that was rejected as invalid, or has stalled."""
     if isinstance(result.error, WatchStalled):
         return Unavailable(str(result.error))
-    if result.rejection.reason is Reason.UNKNOWN_METHOD:
-        return BadRequest(f"the servers run a version without watches: {UPGRADE_FIRST}")
-    return BadRequest(result.text)
+    return BadRequest(with_upgrade_hint(result.text))

@@ -5,8 +5,8 @@ A to B is redirected to C, then C pulls from B, and the move cannot end while B 
 returns to A. That cancels the first migration without any help from B, and C then pulls from A. This is done
 even if B is up, because B may fail later, and it saves a copy.
 
-A shard cannot return to a group that has left the map, so its moves would be chained. Clerks find it by a
-search (`shard_search.py`), but those up to 0.11 do not while B is down. For their sake, a redistribution then
+A shard cannot return to a group that has left the map, so its moves would be chained. While B is down, such a
+chain cannot advance, and clerks find the shard only by a search (`shard_search.py`). So a redistribution then
 leaves that shard alone if it can. Otherwise the request is rejected.
 """
 
@@ -115,7 +115,7 @@ class RedirectGuard:
         return is_cancellable or self._is_down(next_owner)
 
     def _dead_end(self, shard: ShardId, target: Gid) -> str:
-        """Why the move would hide the shard from older clerks even after a return, or an empty string."""
+        """Why the move would chain the shard behind a group that is down, even after a return, or ""."""
         location = self._located.get(shard)
         if location is None or location.is_frozen or location.gid == target:
             return ""

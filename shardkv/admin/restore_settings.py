@@ -140,6 +140,7 @@ async def restore_users(
             after = await session.controller.users(CONTROLLER_TIMEOUT_SECONDS)
         except (AdminRefused, AccessDenied, ControllerUnavailable) as error:
             # Controllers of 0.17 do not know the request, and reject it as one without an operation.
+            # Delete in 0.19.
             is_unknown = isinstance(error, AdminRefused) and error.kind == RejectionCode.BAD_REQUEST
             condition = "all controllers run 0.18 or later" if is_unknown else "that is solved"
             raise BackupError(

@@ -17,7 +17,7 @@ from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation, WriteIdenti
 from shardkv.gateway.errors import INCONCLUSIVE, TEMPORARY, CallFailed, ErrorCode
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.entries import FOR_READ, is_entry, unpack_entry
+from shardkv.wire.kv.entries import FOR_READ, unpack_entry
 from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE, EXPIRE, GET, IF_VERSION, INCR, PUT, TTL, Status
 from shardkv.wire.kv.ttl import pack_ttl, unpack_remaining_ttl, with_optional_ttl
 from shardkv.wire.kv.versions import ABSENT, pack_if_version
@@ -71,8 +71,6 @@ def _decode_get(done: KeyOperation) -> dict[str, Any]:
         return {"found": done.status == Status.OK, "value": done.result}
     if done.status != Status.OK:
         return {"version": ABSENT}
-    if not is_entry(done.result):  # A server of 0.3 has replied with only the TTL.
-        raise CallFailed.from_status(Status.NO_VERSIONS)
     entry = unpack_entry(done.result)
     return {"found": True, "value": entry.value, "version": entry.version}
 

@@ -31,7 +31,7 @@ from shardkv.gateway.retry_pacing import Obstacle, RetryPacer
 from shardkv.raft.errors import RaftError
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
-from shardkv.wire.calls import NOT_CONFIRMED, Code, Reason, Rejection, Unreachable, parse_reply, retry_after
+from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, parse_reply, retry_after
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import FIRST_BUSY, NO_SESSION, RANGE_BACK, Limits, SectionReply, Status
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
@@ -488,11 +488,6 @@ class _Execution:
 
     def _on_rejection(self, target: Target, frame: _Frame, code: Code, text: str) -> None:
         """Handle the rejection of a whole frame. Raises CallFailed if a retry would not help."""
-        if Rejection.parse(code, text).reason is Reason.NO_VERSIONS:
-            # An old server gives no redirect, although the shard may have moved to a group with versions.
-            for shard in frame.sections:
-                self._forwarder.on_wrong_group(shard, target.gid, 0, ())
-            raise CallFailed.from_status(Status.NO_VERSIONS)  # A call with a condition has one operation.
         if code in FINAL_CODES:
             # A replica of another release may have accepted the same request.
             raise CallFailed(FINAL_CODES[code], with_upgrade_hint(text), scope=Scope.CALL)

@@ -7,7 +7,7 @@ Versions do not show every change: an absent key has none, and a new deadline le
 such keys, EXEC also expects that the group has recorded no touch since WATCH (`state/touches.py`).
 
 A group below `Feature.TOUCHES` records none. Its keys are *observed* instead: EXEC also fails if a command of
-the same connection has found one in another state.
+the same connection has found one in another state. Delete in 0.19.
 """
 
 from __future__ import annotations

@@ -15,14 +15,12 @@ from math import inf
 from typing import Any, TypeVar, assert_never, cast
 
 from shardkv.client.errors import (
-    BadRequest,
     DeadlineExceeded,
     OutcomeUnknown,
     PermissionDenied,
     ShardKVError,
     TransactionConflict,
     TransactionTooLarge,
-    reason_of,
 )
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.operations import (
@@ -61,7 +59,6 @@ from shardkv.resp.work import (
     reply_of_write,
     was_done,
 )
-from shardkv.wire.calls import Reason
 from shardkv.wire.kv.entries import FOR_BOTH, FOR_WATCH, WireEntry, split_position, unpack_entry
 from shardkv.wire.kv.frames import DELETE, GET, PUT, TTL, Status
 from shardkv.wire.kv.transactions import (
@@ -96,8 +93,8 @@ class ProxyClerk(LoginClerk):
         self.contended: dict[bytes, asyncio.Event] = {}
         """Keys at which a transaction has had a conflict, each with an event for the end of that transaction.
 
-        The clerk's other writes to such a key wait for the event. Servers before 0.6 give no reservations, so
-        a stream of SETs would otherwise starve a GETSET there.
+        The clerk's other writes to such a key wait for the event. So a stream of SETs does not make a GETSET
+        lose again and again.
         """
 
     def transaction(self, *, timeout: float | None = None) -> AsyncTransaction:
@@ -234,17 +231,7 @@ class ProxyClerk(LoginClerk):
             raise InSeveralGroups("the writes do not fit into one operation")
         await self._yield_to_transactions(writes)
         wants_results = any(step[0] != PUT and without_ttl(step[0], step[2])[0] != PUT for step in writes)
-        try:
-            status, results = await self._internals.transact(body, self.time_left(), wants_results)
-        except (BadRequest, DeadlineExceeded) as error:
-            is_waiting_for_upgrade = reason_of(error) is Reason.FEATURE_NOT_ENABLED
-            if wants_results and (isinstance(error, BadRequest) or is_waiting_for_upgrade):
-                if is_waiting_for_upgrade:  # Finding that out has taken the whole timeout.
-                    self.start_deadline()
-                raise InSeveralGroups("groups of version 0.2 do not return results") from error
-            if isinstance(error, BadRequest) and conditions_of(body).expected:
-                raise InSeveralGroups("a key has moved to a group without versions") from error
-            raise
+        status, results = await self._internals.transact(body, self.time_left(), wants_results)
         if status != Status.OK:
             return None
         if wants_results:
@@ -377,7 +364,7 @@ class ProxyClerk(LoginClerk):
             found[key] = unpack_entry(entry) if status == Status.OK else None, position
 
         await self._read_each([(TTL, key, FOR_WATCH, READ_TRAFFIC, partial(on_result, key)) for key in keys])
-        # Servers of 0.17 do not know that request, and reply without a stamp.
+        # Servers of 0.17 do not know that request, and reply without a stamp. Delete in 0.19.
         unstamped = [key for key, (entry, _) in found.items() if entry is not None and entry.stamp is None]
         await self._read_each(
             [(TTL, key, FOR_BOTH, READ_TRAFFIC, partial(on_result, key)) for key in unstamped]
@@ -536,7 +523,7 @@ class ProxyClerk(LoginClerk):
     async def _get_from_snapshot(self, keys: list[bytes], deadline: float) -> dict[bytes, bytes | None]:
         found, budget = dict[bytes, bytes | None](), ReadBudget()
         snapshot = await self._internals.take_snapshot(
-            ranges_of_keys(keys), self._internals.remaining(deadline), is_optional=True
+            ranges_of_keys(keys), self._internals.remaining(deadline)
         )
         async with snapshot:
             with budget:

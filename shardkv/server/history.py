@@ -110,7 +110,7 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest,
     # The next request names only a version, so the changes of TTLs stay with the write that has their version.
     while count < len(changes) and changes[count].kept_version:
         count += 1
-    ends_inside_entry = count < len(changes) and request.after_version is not None
+    ends_inside_entry = count < len(changes)
     if ends_inside_entry:
         changes, upto = changes[:count], entries[count] - 1
 
@@ -119,7 +119,7 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest,
     else:  # The caller has already accounted for the keys that came from elsewhere.
         covered_from_ms = log.reader.covered_from_ms(request.span, now_ms)
     first_join = machine.ownership.joins[0]
-    has_details = machine.level >= Feature.COMPLETE_ROWS.level
+    has_details = machine.level >= Feature.COMPLETE_ROWS.level  # Level 13 has none. Delete in 0.19.
     page = HistoryPage(
         changes=changes,
         upto=upto,
@@ -150,8 +150,9 @@ def _changes_in(row: pb.ChangeRow, request: HistoryRequest) -> list[LoggedChange
     if request.detail and row.ttl_changes:
         changes += [_to_change(each, row.wall_ms) for each in row.ttl_changes]
         changes.sort(key=attrgetter("order"))
-    after_version = request.after_version or 0
-    return [each for each in changes if each.version > after_version and inside(each.key, *request.span)]
+    return [
+        each for each in changes if each.version > request.after_version and inside(each.key, *request.span)
+    ]
 
 
 def _to_change(stored: pb.ChangeRow.TtlChange, wall_ms: int) -> LoggedChange:

@@ -10,11 +10,6 @@ number of polls per second, and to fewer if they have many ranges. Changes accum
 watchers of busy keys get larger replies instead of more replies. Watchers that follow the same ranges from the
 same position share one encoded reply.
 
-A *queued* watcher waits for a lock's key to be deleted. To avoid a thundering herd, only the longest-waiting of
-those that wait for the same keys is notified. If it does not take the key within a second, the next one is
-notified too. These *lock queues* are separate from the leader's ticket queues (`lock_queues.py`): they serve
-waiters that watch the keys themselves, such as clerks of earlier releases.
-
 A position that is older than the buffer is served from the change log (`state/change_log.py`), one page per
 poll. If that lacks the changes too, the replica first passes a read barrier, so that it has applied everything
 that the watcher may have seen. If they are still missing, it reports that, and the watcher tries another
@@ -61,7 +56,6 @@ MAX_RANGES = 100_000  # The number of ranges in one poll.
 REPLY_BYTES = 1 << 20
 SCAN_SECONDS = 0.02  # The minimum interval between two scans of the change buffer.
 POLLS_PER_BATCH = 40  # The number of polls that are woken per interval, which makes 2,000 per second.
-NEXT_WAITER_SECONDS = 1.0  # After this long, the next waiter in a lock queue is notified too.
 RANGES_PER_POLL_COST = 3  # This many ranges cost as much time as one poll.
 
 
@@ -71,7 +65,6 @@ class SharedReply:
 
     encoded: bytes
     has_changes: bool
-    has_deletion: bool  # Whether a key was deleted.
     is_final: bool  # Whether the watcher cannot wait for these segments at this replica.
     # The segments with advanced cursors, on which a poll may wait afterwards.
     segments: tuple[WatchSegment, ...]
@@ -91,9 +84,7 @@ class WaitingPoll:
     ranges: tuple[Span, ...]
     since: int
     woken: asyncio.Future[bool]
-    queued_at: float | None  # When it joined its lock queue, or None for an ordinary watcher.
     is_due: bool = False  # Whether there may be updates for it.
-    is_its_turn: bool = False  # Whether it was chosen as the head of its lock queue.
 
     def mark_due(self, scanned_index: Index) -> None:
         """Record that its ranges may have changed after this index. Later scans no longer advance it."""
@@ -118,10 +109,6 @@ class WatchService(Service):
         self._buffer = machine.change_buffer
         self._scanned_index = 0
         self._timer: asyncio.TimerHandle | None = None  # It wakes the next batch of polls.
-        self._queue_timer: asyncio.TimerHandle | None = None  # It checks the lock queues again.
-        # For each lock queue: when a waiter was last notified, and up to which index. A waiter that has seen
-        # that index is waiting for a newer deletion.
-        self._last_notified: dict[tuple[Span, ...], tuple[float, Index]] = {}
         # The cached replies, by their segments and by whether they have previous values.
         self._replies: dict[tuple[tuple[WatchSegment, ...], bool], SharedReply] = {}
         # The buffer and the index for which the cached replies are valid.
@@ -152,24 +139,20 @@ class WatchService(Service):
         return ReplicaStatus(watchers=self.waiting, watch_window_seconds=window_seconds)
 
     async def stop(self) -> None:
-        cancel(self._timer, self._queue_timer)
+        cancel(self._timer)
         self._confirmations.stop()
         for waiting in self.polls.values():
             waiting.wake(False)
 
     async def poll(self, payload: bytes) -> bytes:
         """Serve one long poll (see `unpack_poll`). Raises MalformedFrame, RaftError."""
-        watcher, wait_ms, requested, queued_ms, wants_previous = unpack_poll(payload)
+        watcher, wait_ms, requested, wants_previous = unpack_poll(payload)
         _validate(requested)
         segments = tuple(requested)
         clock = asyncio.get_running_loop().time
         wait_seconds = min(wait_ms, MAX_WAIT_MS) / 1000
-        deadline = clock() + wait_seconds
-        if queued_ms is None:
-            min_seconds = self._confirmations.min_hold_seconds(segments, self._frozen_polls)
-            deadline = aligned_deadline(clock(), max(wait_seconds, min_seconds))
-        queued_at = None if queued_ms is None else clock() - queued_ms / 1000
-        is_its_turn = queued_at is None  # An ordinary watcher never waits for a turn.
+        min_seconds = self._confirmations.min_hold_seconds(segments, self._frozen_polls)
+        deadline = aligned_deadline(clock(), max(wait_seconds, min_seconds))
         self._replica.check_serving()
         if self._replica.is_stalled or watcher in self._to_reject:
             self._to_reject.discard(watcher)
@@ -177,26 +160,16 @@ class WatchService(Service):
         self._end_wait(watcher)  # The watcher has given up on its earlier poll.
         while True:
             reply = await self._reply(segments, wants_previous, len(payload))
-            is_new = reply.has_changes if queued_at is None else reply.has_deletion
-            is_due = reply.is_final or (is_new and is_its_turn)
-            if is_due or clock() >= deadline:
-                if queued_at is None:
-                    # At its deadline, a watcher needs a proof that lasts it for a good part of another wait.
-                    # One that has asked for no wait needs a new proof, even if frozen keys extend its wait.
-                    is_early = wait_ms > 0 and clock() < deadline
-                    max_age = inf if is_early else min(wait_seconds / 2, STALL_SECONDS)
-                    if backdated := self._backdate(segments, reply, max_age):
-                        return backdated
-                    return await self._confirm(watcher, segments, reply, wants_previous, len(payload))
-                # A queued watcher has no `max_age`, and so needs no proof.
-                if is_new and not is_due:  # It is not its turn, so withhold the deletion, and keep its cursors.
-                    return ok_reply(pack_updates([WatchUpdate()] * len(segments)))
-                return reply.encoded
-            if not is_new:
-                segments = reply.segments  # Advance the cursors past the changes that do not matter.
-            position, may_wait, is_its_turn = await self._wait(
-                watcher, segments, deadline - clock(), queued_at, is_new
-            )
+            if reply.is_final or reply.has_changes or clock() >= deadline:
+                # At its deadline, a watcher needs a proof that lasts it for a good part of another wait.
+                # One that has asked for no wait needs a new proof, even if frozen keys extend its wait.
+                is_early = wait_ms > 0 and clock() < deadline
+                max_age = inf if is_early else min(wait_seconds / 2, STALL_SECONDS)
+                if backdated := self._backdate(segments, reply, max_age):
+                    return backdated
+                return await self._confirm(watcher, segments, reply, wants_previous, len(payload))
+            segments = reply.segments  # Advance the cursors past the changes that do not matter.
+            position, may_wait = await self._wait(watcher, segments, deadline - clock())
             if position is not None:
                 segments = tuple([replace(segment, cursor=position) for segment in segments])
             if not may_wait:
@@ -253,18 +226,11 @@ class WatchService(Service):
             waiting.wake(False)
 
     async def _wait(
-        self,
-        watcher: bytes,
-        segments: Sequence[WatchSegment],
-        seconds: float,
-        queued_at: float | None,
-        is_due: bool,
-    ) -> tuple[WatchCursor | None, bool, bool]:
-        """Wait for changes in the segments or, if there already are some (`is_due`), for this poll's turn in
-        its lock queue.
+        self, watcher: bytes, segments: Sequence[WatchSegment], seconds: float
+    ) -> tuple[WatchCursor | None, bool]:
+        """Wait for changes in the segments.
 
-        Returns the position up to which there are no changes, whether the poll may wait again, and whether it
-        is its turn. Raises Busy.
+        Returns the position up to which there are no changes, and whether the poll may wait again. Raises Busy.
         """
         if len(self.polls) >= MAX_WAITING_POLLS:
             raise Busy.after(f"{MAX_WAITING_POLLS:,} watchers wait at this replica", 1.0)
@@ -273,15 +239,10 @@ class WatchService(Service):
         if not self.polls:  # Nothing was scanned while nobody waited, and the past needs no scan.
             self._buffer, self._scanned_index = buffer, buffer.last
         ranges = tuple([span for segment in segments for span in segment.ranges])
-        since = buffer.last
-        if is_due:
-            since = min([segment.cursor.entry for segment in segments if segment.cursor])
-        waiting = WaitingPoll(ranges, since, loop.create_future(), queued_at, is_due)
+        waiting = WaitingPoll(ranges, buffer.last, loop.create_future())
         # Another poll of the watcher may have begun to wait during this one's read barrier.
         self._end_wait(watcher)
         self.polls[watcher] = waiting
-        if is_due:
-            self._schedule_queue_check()
         timer = loop.call_later(seconds, waiting.wake, False)
         is_frozen = self._confirmations.is_any_frozen(segments)
         self._frozen_polls += is_frozen
@@ -292,11 +253,10 @@ class WatchService(Service):
             timer.cancel()
             if self.polls.get(watcher) is waiting:
                 del self.polls[watcher]
-        is_its_turn = waiting.is_its_turn or queued_at is None
-        if is_due or buffer is not self._buffer or buffer is not self._machine.change_buffer:
-            return None, may_wait, is_its_turn  # A snapshot may have replaced the state.
+        if buffer is not self._buffer or buffer is not self._machine.change_buffer:
+            return None, may_wait  # A snapshot may have replaced the state.
         since = waiting.since if waiting.is_due else max(waiting.since, self._scanned_index)
-        return self._position(since), may_wait, is_its_turn
+        return self._position(since), may_wait
 
     def on_state_change(self) -> None:
         """Schedule a scan if there are new changes, or if the polls should move to another replica."""
@@ -336,45 +296,8 @@ class WatchService(Service):
         for waiting in self.polls.values():
             if touched is None or touched.affects(waiting.ranges):
                 waiting.mark_due(self._scanned_index)
-                if touched is None or touched.events or waiting.queued_at is None:
-                    self._due.append(waiting)
-                else:  # Only the keys of a lock queue have changed, so its head gets a turn at once.
-                    self._last_notified.pop(waiting.ranges, None)
-        self._buffer, self._scanned_index = buffer, buffer.last
-        self._notify_queues()
-
-    def _notify_queues(self) -> None:
-        """Notify the head of each lock queue whose keys just changed, or whose last turn began a second ago."""
-        loop = asyncio.get_running_loop()
-        heads: dict[tuple[Span, ...], WaitingPoll] = {}  # The longest-waiting due poll of each queue.
-        for waiting in self.polls.values():
-            if waiting.is_due and waiting.queued_at is not None and not waiting.woken.done():
-                other = heads.setdefault(waiting.ranges, waiting)
-                if waiting.queued_at < (other.queued_at or 0.0):
-                    heads[waiting.ranges] = waiting
-        now = loop.time()
-        self._last_notified = {ranges: self._last_notified.get(ranges, (0.0, 0)) for ranges in heads}
-        for ranges, waiting in heads.items():
-            notified_at, upto = self._last_notified[ranges]
-            has_turn_expired = notified_at <= now - NEXT_WAITER_SECONDS + SCAN_SECONDS
-            has_newer_change = waiting.since >= upto
-            if has_turn_expired or has_newer_change:
-                self._last_notified[ranges] = (now, self._scanned_index)
-                waiting.is_its_turn = True
                 self._due.append(waiting)
-        if heads and self._queue_timer is None:
-            self._queue_timer = loop.call_later(NEXT_WAITER_SECONDS, self._schedule_queue_check)
-
-    def _schedule_queue_check(self) -> None:
-        """Schedule a check of the lock queues."""
-        loop = asyncio.get_running_loop()
-        if self._queue_timer is not None:
-            self._queue_timer.cancel()
-            self._queue_timer = None
-        if self._timer is None:
-            self._timer = loop.call_at(max(self._next_at, loop.time()), self._wake_batch)
-        else:
-            self._queue_timer = loop.call_later(SCAN_SECONDS, self._schedule_queue_check)
+        self._buffer, self._scanned_index = buffer, buffer.last
 
     # ---- Replies
 
@@ -572,11 +495,9 @@ def _build_reply(segments: Sequence[WatchSegment], updates: Sequence[WatchUpdate
         advanced = [
             replace(segment, cursor=each.cursor) for segment, each in zip(segments, updates, strict=True)
         ]
-    last_values = {key: value for each in updates for _, key, value in each.changes}
     return SharedReply(
         encoded=ok_reply(pack_updates(updates)),
-        has_changes=bool(last_values),
-        has_deletion=None in last_values.values(),
+        has_changes=any(each.changes for each in updates),
         is_final=is_final,
         segments=tuple(advanced),
         updates=updates,

@@ -72,7 +72,7 @@ FOLDERS = {
 CLERK_CORE = (
     *("client/core.py", "client/deadlines.py", "client/operation_table.py", "client/operations.py"),
     *("client/orphans.py", "client/span_index.py"),
-    *("client/errors.py", "client/legacy.py", "client/limits.py", "client/pipelining.py", "client/requests.py"),
+    *("client/errors.py", "client/limits.py", "client/pipelining.py", "client/requests.py"),
     *("client/runtime/", "client/transport/"),
     *("client/txn/coordinator.py", "client/txn/covers.py", "client/txn/_part_sizes.py"),
     *("client/txn/participants.py", "client/txn/reservations.py", "client/txn/_pollers.py"),

@@ -29,6 +29,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames, lock_queue
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import HOLD, RELEASE, Limits
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import value_at
@@ -68,6 +69,7 @@ class OneGroup:
         self.machine.ownership.record_claim(self.config.num)
         self.entries: list[Entry] = []
         self._log(commands.learn([change_to_pb(change).SerializeToString() for change in changes]))
+        self._log(commands.raise_level(Feature.EXACT_DEADLINES.level))  # Clerks need the stamps of entries.
         self.reader = Reader(self.machine, nullcontext, log_after=lambda index: self.entries[index:])
         self.limits = Limits()
         self.has_space = True
@@ -128,7 +130,7 @@ class OneGroup:
             return ok_reply(config_to_pb(self.config).SerializeToString())
         if method == "kv.status":
             return ok_reply(json.dumps({"limits": asdict(self.limits)}).encode())
-        # Like an earlier release, so callers use their fallback.
+        # This double lacks these services.
         if method in ("kv.snapshot", "kv.reserve", "kv.history"):
             return reject(Code.BAD_REQUEST, f"a group has no call {method!r}")
         if method == "kv.watch":

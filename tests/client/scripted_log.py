@@ -7,6 +7,8 @@ from random import Random
 from shardkv.client import AsyncShardClerk
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.history import LAST_ENTRY, HistoryPage, HistoryRequest
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.log_summary import LogSummary
 from tests.client.one_group import OneGroup
 
 
@@ -20,8 +22,11 @@ class ScriptedLog(OneGroup):
     async def call(self, address, method, payload, timeout):
         if method != "kv.history":
             return await super().call(address, method, payload, timeout)
-        if HistoryRequest.unpack(payload).after == LAST_ENTRY:
-            return ok_reply(HistoryPage([], LAST_ENTRY, LAST_ENTRY, 0).pack())
+        request = HistoryRequest.unpack(payload)
+        if request.after == LAST_ENTRY:
+            # With a `through` of 0, the script's first page chooses the end of the listing.
+            summary = LogSummary(KeyRanges.of([request.span]), [], 0, 0, 0, (0, 0), False)
+            return ok_reply(HistoryPage([], LAST_ENTRY, LAST_ENTRY, 0, summary=summary.pack()).pack())
         reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
         return reject(reply, "not now") if isinstance(reply, Code) else ok_reply(reply.pack())
 

@@ -12,7 +12,7 @@ import pytest
 
 from shardkv.client.change_history import plan as history_plan
 from shardkv.client.change_history.plan import SNAPSHOT_SECONDS, HistoryPlanner
-from shardkv.client.change_history.survey import NoSummary, Trail
+from shardkv.client.change_history.survey import Trail
 from shardkv.client.errors import OutOfSpace
 from shardkv.client.snapshots.calls import Retriable
 from shardkv.shardctrler.shard_map import Config
@@ -45,7 +45,6 @@ class Planning:
         self._survey = mock.create_autospec(history_plan.Survey, instance=True)
         self._survey.follow_trail.side_effect = follow_trail
         self._survey.responsive_groups.return_value = [1, 7]
-        self._survey.first_joins.return_value = [(1, 2)]
 
     def _coordinator(self, calls, deadline):
         self.snapshot_deadlines.append(deadline)
@@ -208,8 +207,3 @@ async def test_only_a_broken_trail_makes_it_read_where_the_keys_are_not_known_to
     trail = trail_of(summary(after=period_after), held_after={1: held_after}, is_broken=is_broken)
     requests = await Planning([trail]).requests()
     assert {gid: request.after for gid, request in requests.items()} == starts
-
-
-@in_virtual_time
-async def test_servers_without_summaries_learn_the_first_and_the_last_join_of_each_group():
-    assert await Planning(NoSummary).requests() == {1: REQUEST._replace(joins=[(1, 8), (1, 2)])}

@@ -2,22 +2,18 @@
 
 import asyncio
 import contextlib
-from dataclasses import replace
 from random import Random
-from unittest import mock
 
 import pytest
 
 from shardkv import Entry, TransactionConflict
-from shardkv.client.entries import EntryReader, to_entry
-from shardkv.client.errors import BadRequest
+from shardkv.client.entries import to_entry
 from shardkv.client.txn.buffer import put_keeping_ttl
-from shardkv.server.reads.operations import HANDLERS
 from shardkv.state import commands
 from shardkv.state.txn.lock_table import deadline_range
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.entries import FOR_READ, NO_TTL_STAMP, WireEntry, pack_entry, unpack_entry
+from shardkv.wire.kv.entries import NO_TTL_STAMP, WireEntry, pack_entry, unpack_entry
 from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import EXPIRE, HOLD, PREPARE, PUT, RENEW, SETTLE, MalformedFrame, Status
 from shardkv.wire.kv.transactions import (
@@ -78,25 +74,8 @@ async def test_entries_distinguish_permanent_expiring_absent_and_locked_keys(wor
     assert backwards == [(HIGH, b"session"), (b"street", b"12 Main Street")]
 
 
-def like_version_03():
-    """Servers reply to entry reads as 0.3 does."""
-    ttl, scan = HANDLERS[frames.TTL], HANDLERS[frames.RANGE]
-
-    def old_ttl(self, row, kind, key, value, budget):
-        return ttl.execute(self, row, kind, key, b"", budget)
-
-    def old_scan(self, row, kind, key, value, budget):
-        if frames.unpack_range(value)[2] & frames.ENTRIES:
-            return Status.BAD_OPERATION, b"", 0
-        return scan.execute(self, row, kind, key, value, budget)
-
-    old = {frames.TTL: replace(ttl, execute=old_ttl), frames.RANGE: replace(scan, execute=old_scan)}
-    return mock.patch.dict(HANDLERS, old)
-
-
 @pytest.mark.costly
-@pytest.mark.parametrize("servers", cases([contextlib.nullcontext, like_version_03], fast=1))
-def test_a_value_is_never_read_with_the_ttl_of_another_write(servers):
+def test_a_value_is_never_read_with_the_ttl_of_another_write():
     @in_world(groups=(1,), shards=1, controllers=1)
     async def scenario(world):
         writer, reader, seen = world.clerk(), world.clerk(), set()
@@ -116,16 +95,7 @@ def test_a_value_is_never_read_with_the_ttl_of_another_write(servers):
         writing.cancel()
         assert seen == {(b"expiring", False), (b"permanent", True)}
 
-    with servers():
-        scenario()
-
-
-def test_a_server_of_02_has_only_permanent_keys():
-    reads, rejected = EntryReader([b"k"], FOR_READ), BadRequest("the frame has version 4")
-    for reply in (rejected, (Status.OK, b"v"), rejected):
-        assert len(reads.next_requests()) == 1
-        reads.on_replies([reply])
-    assert not reads.next_requests() and reads.found == {b"k": WireEntry(b"v", None)}
+    scenario()
 
 
 @pytest.mark.costly

@@ -18,7 +18,6 @@ from shardkv.server.lock_queues import LockQueueOptions, LockQueues
 from shardkv.wire.kv import lock_queue
 from shardkv.wire.kv.frames import Limits, MalformedFrame
 from shardkv.wire.kv.lock_queue import Action, Outcome, QueueRequest, Ticket
-from tests.sim.cluster.hosts import group_handler
 from tests.sim.loop import world_time
 from tests.sim.workloads.legacy_locks import with_legacy_locks
 from tests.sim.world import World, in_world
@@ -179,31 +178,6 @@ async def test_a_lock_that_expires_goes_to_the_first_waiter(world: World) -> Non
     await world.kill_clerk(dying)
     times = await asyncio.wait_for(asyncio.gather(*waiting), 7)
     assert times == sorted(times)
-
-
-@pytest.mark.costly
-@in_world(**ONE_GROUP)
-async def test_locks_work_with_a_leader_that_has_no_queues(world: World) -> None:
-    async def keep_reacquiring(clerk: AsyncShardClerk) -> None:
-        while True:
-            async with clerk.lock("a"):
-                await asyncio.sleep(0.05)
-
-    with group_handler("kv.queue", None):
-        clerk = world.clerk()
-        await clerk.put("address", "12 Main Street")
-        with pytest.raises(ValueError, match="is not a lock"):
-            await take(clerk, "address")
-        looping = asyncio.create_task(keep_reacquiring(world.clerk()))
-        await asyncio.sleep(1)
-        await asyncio.wait_for(take(clerk), 10)  # The other clerk yields.
-        looping.cancel()
-    await asyncio.sleep(OPTIONS.recheck_seconds)
-    async with world.clerk().lock("a"):
-        waiting = asyncio.create_task(take(clerk))
-        await asyncio.sleep(0.2)
-        assert (await queues_of(world))[b"a", 0].line, "the clerk uses the queue after an upgrade"
-    await waiting
 
 
 def request_of(number: int, action: Action = Action.WAIT, name: bytes = b"a") -> QueueRequest:

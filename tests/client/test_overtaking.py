@@ -15,7 +15,6 @@ from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler import planner
 from shardkv.state import commands
 from shardkv.state.txn.lock_table import deadline_range
-from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv import frames, transactions, ttl
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, EXPIRE, PUT, Limits, Status, Trait
@@ -192,21 +191,6 @@ def versions_of(sent):
     return [frames.read_header(frame).version for frame in sent]
 
 
-def reject_ordered_frames(group):
-    """Let the group reply like a server of 0.16. Return the list of the frames that it rejects."""
-    call, rejected = group.call, []
-
-    async def call_old_server(address, method, payload, timeout):
-        if method == "kv.write" and versions_of([payload]) == [frames.ORDERED_VERSION]:
-            rejected.append(payload)
-            text = "malformed request: the frame has version 7, but this server reads 2 to 6"
-            return reject(Code.BAD_REQUEST, text)
-        return await call(address, method, payload, timeout)
-
-    group.call = call_old_server
-    return rejected
-
-
 def mixed_calls(clerk):
     calls = [clerk.put("k", "1"), clerk.expire("k", 5), clerk.expire("k", None), clerk.put("k", "2")]
     return asyncio.gather(*calls, clerk.expire("k", 5), clerk.expire("other", 5))
@@ -222,27 +206,14 @@ async def test_an_expire_shares_the_frame_of_an_earlier_write(group, clerk):
 
 
 @against_one_group
-async def test_a_frame_in_which_no_write_could_overtake_keeps_a_version_that_older_servers_read(group, clerk):
+async def test_a_frame_in_which_no_write_could_overtake_keeps_its_lower_version(group, clerk):
     group._log(commands.raise_level(LEVEL))
     group.frames.clear()
     await asyncio.gather(clerk.expire("k", 5), clerk.expire("k", 6), clerk.put("k", "1"), clerk.expire("j", 5))
     assert versions_of(group.frames) == [frames.TTL_VERSION]
 
 
-@against_one_group
-async def test_at_an_older_group_an_expire_shares_a_frame_only_with_an_earlier_expire(group, clerk):
-    group._log(commands.raise_level(1))
-    rejected = reject_ordered_frames(group)
-    for pause, rejections in (0, 1), (0.9, 1), (0.2, 2):  # The clerk tries again after a second.
-        await asyncio.sleep(pause)
-        group.frames.clear()
-        await mixed_calls(clerk)
-        assert kinds_by_frame(group) == [[PUT, EXPIRE], [EXPIRE, EXPIRE, PUT], [EXPIRE]]
-        assert len(rejected) == rejections
-
-
-@pytest.mark.parametrize("is_old_group", [False, True])
-def test_a_long_chain_with_expires_takes_linear_time(monkeypatch, is_old_group):
+def test_a_long_chain_with_expires_takes_linear_time(monkeypatch):
     checks = []
     may_follow = Operation._may_follow
     monkeypatch.setattr(Operation, "_may_follow", lambda *args: checks.append(1) or may_follow(*args))
@@ -250,15 +221,12 @@ def test_a_long_chain_with_expires_takes_linear_time(monkeypatch, is_old_group):
     @against_one_group
     async def scenario(group, clerk):
         group._log(commands.raise_level(1))
-        if is_old_group:
-            reject_ordered_frames(group)
         pairs = [(clerk.incr("k"), clerk.expire("k", 5)) for _ in range(100)]
         results = await asyncio.gather(*(call for pair in pairs for call in pair))
         assert results[::2] == list(range(1, 101))
 
     scenario()
-    checks_of_rejected_frame = 200 if is_old_group else 0
-    assert len(checks) < 400 + checks_of_rejected_frame
+    assert len(checks) < 400
 
 
 def test_a_write_waits_for_a_transaction_that_starts_over_in_two_groups():

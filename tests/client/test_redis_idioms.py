@@ -223,17 +223,6 @@ async def test_a_timeout_is_no_ttl() -> None:
             assert await view.ttl("k") == inf
 
 
-@in_virtual_time
-async def test_a_namespace_calls_an_override_of_put_that_takes_no_keep_ttl() -> None:
-    class Shouting(AsyncShardClerk):
-        async def put(self, key, value, *, ttl=None, timeout=None):
-            await super().put(key, value.upper(), ttl=ttl, timeout=timeout)
-
-    async with clerk_of(group_at(LEVEL), Shouting) as clerk:
-        await clerk.namespace("n/").put("k", b"v")
-        assert await clerk.get("n/k") == b"V"
-
-
 # ---- All three
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from shardkv.client import DeadlineExceeded, SnapshotExpired
 from shardkv.client.snapshots.calls import SnapshotOptions
-from shardkv.wire.calls import Code, Unreachable, reject
+from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
+from shardkv.wire.kv import frames
 from tests.client.reserving_leader import FREE, NARROW, Leader
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
@@ -99,7 +100,9 @@ def test_a_snapshot_expires_early_only_if_half_of_the_replicas_have_lost_it(repl
 
         def reply_of(address):
             if address == forgetful:
-                return reject(Code.BAD_REQUEST, "a group has no call 'kv.snapshot_read'")
+                return ok_reply(
+                    frames.pack_reply(0, [frames.pack_section_rejection(frames.SectionStatus.WRONG_GROUP)])
+                )
             return refuse(address) if counts[address] <= failed_rounds else None
 
         counts = intercept(world, "kv.snapshot_read", reply_of)

@@ -66,14 +66,9 @@ def test_an_entry_after_its_value_is_a_second_read(buffer, has_read_value):
     assert buffer.is_single_read != has_read_value
 
 
-@pytest.mark.parametrize(
-    ("stamp", "expected"),
-    [(STAMP, fingerprint_of_entry(b"1", STAMP)), (None, b"1")],
-    ids=["new group", "old group"],
-)
-def test_a_deadline_is_expected_if_the_group_can_validate_it(buffer, stamp, expected):
-    buffer.record_entry(b"k", WireEntry(b"1", 5000, stamp=stamp))
-    assert buffer.body().expected == ((b"k", expected),)
+def test_the_deadline_of_an_entry_is_expected(buffer):
+    buffer.record_entry(b"k", WireEntry(b"1", 5000, stamp=STAMP))
+    assert buffer.body().expected == ((b"k", fingerprint_of_entry(b"1", STAMP)),)
 
 
 @pytest.mark.parametrize(
@@ -98,11 +93,10 @@ def test_a_lock_stays_a_lock_only_if_nothing_but_its_deadline_moves(buffer, was_
         (None, (PUT, b"2")),
         (WireEntry(b"1", None, stamp=STAMP), (PUT, b"2")),
         (WireEntry(b"1", 5000, stamp=STAMP), (PUT_KEEP_TTL, b"2")),
-        (WireEntry(b"1", 5000), (WITH_TTL, pack_with_ttl(5000, PUT, b"2"))),
     ],
-    ids=["absent", "permanent", "expiring", "expiring in an old group"],
+    ids=["absent", "permanent", "expiring"],
 )
-def test_a_put_keeps_the_ttl_with_a_write_that_the_group_supports(buffer, entry, write):
+def test_a_put_keeps_the_ttl_that_it_has_read(buffer, entry, write):
     buffer.record_entry(b"k", entry)
     assert buffer.keeping_ttl(b"k", b"2") == write
 

@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from shardkv import Entry
-from shardkv.client.legacy import MIN_FENCE
 from shardkv.client.undo import plan as plan_module
 from shardkv.client.undo.pager import TimedChange
 from shardkv.client.undo.plan import PAGE_BYTES, temporary_plan
+from shardkv.client.undo.records import MIN_FENCE
 from shardkv.client.undo.rules import UndoRules
 from shardkv.wire.kv.history import LoggedTransaction, PreviousTtl
 

@@ -107,14 +107,8 @@ RELEASED_REJECTIONS = [
     (Code.BAD_REQUEST, "a group has no call 'kv.watch'", Reason.UNKNOWN_METHOD, 0.0),
     (
         Code.BAD_REQUEST,
-        "malformed request: the frame has version 5, but this server reads 2 to 4",
-        Reason.NO_SHORT_TTLS,
-        0.0,
-    ),
-    (
-        Code.BAD_REQUEST,
-        "malformed request: the frame has version 7, but this server reads 2 to 6",
-        Reason.NO_ORDERED_EXPIRES,
+        "malformed request: the frame has version 7, but the group is below feature level 13",
+        Reason.BELOW_FLOOR,
         0.0,
     ),
 ]

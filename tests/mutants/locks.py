@@ -9,7 +9,6 @@ import pytest
 
 from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.renewals import RenewalScheduler
-from shardkv.client.legacy import LockStreaks
 from shardkv.server import lock_queues
 from shardkv.server.lock_queues import LockQueues
 from shardkv.state.locks import Locks
@@ -105,8 +104,3 @@ def exclusion_relies_on_the_queue(patch: pytest.MonkeyPatch) -> None:
         "_hold",
         lambda self, shard, key, ttl, flags, *rest: hold(self, shard, key, ttl, flags | TAKES_OVER, *rest),
     )
-
-
-def a_clerk_never_yields_to_waiters(patch: pytest.MonkeyPatch) -> None:
-    """Where servers have no queues, a clerk takes a lock again at once, and so always overtakes the waiters."""
-    patch.setattr(LockStreaks, "_take", lambda self, key: self._loop.time())

@@ -178,7 +178,7 @@ def a_cancelled_write_is_sent_later(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_later_write_does_not_wait(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Operation, "may_send_or_park", lambda self, frame=-1, is_ordered=False: True)
+    patch.setattr(Operation, "may_send_or_park", lambda self, frame=-1: True)
 
 
 def a_later_call_does_not_wait_for_an_orphan(patch: pytest.MonkeyPatch) -> None:
@@ -188,9 +188,9 @@ def a_later_call_does_not_wait_for_an_orphan(patch: pytest.MonkeyPatch) -> None:
 def writes_are_ordered_only_within_a_lane(patch: pytest.MonkeyPatch) -> None:
     original = Operation._may_follow
 
-    def may_follow(self: Operation, predecessor: Operation, frame: int, is_ordered: bool) -> bool:
+    def may_follow(self: Operation, predecessor: Operation, frame: int) -> bool:
         is_in_other_lane = bool((self.lane_bits ^ predecessor.lane_bits) & BULK_LANE)
-        return is_in_other_lane or original(self, predecessor, frame, is_ordered)
+        return is_in_other_lane or original(self, predecessor, frame)
 
     patch.setattr(Operation, "_may_follow", may_follow)
 

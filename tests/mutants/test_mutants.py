@@ -27,7 +27,6 @@ from shardkv.wire.kv import frames
 from tests.client import (
     test_blocking_locks,
     test_frames_that_get_lost,
-    test_lock_queues,
     test_locks,
     test_order_of_writes,
     test_orphans,
@@ -511,9 +510,6 @@ MUTANTS: dict[Patch, Finder] = {
     locks.tickets_ignore_migrations: walk(lock_order_scenario, 100, first_seed=7),
     locks.all_waiters_get_a_turn: walk(lock_order_scenario, 100),
     locks.exclusion_relies_on_the_queue: walk(lock_order_scenario, 100, first_seed=2),
-    locks.a_clerk_never_yields_to_waiters: invariant(
-        test_lock_queues.test_locks_work_with_a_leader_that_has_no_queues
-    ),
     # ---- Expiry. `tests/sim/test_coordination.py` has the bugs in the expiry rules themselves.
     expiry.deadlines_are_not_in_the_snapshot: walk(cluster_scenario, 60),
     expiry.deadlines_do_not_migrate: walk(cluster_scenario, 60),

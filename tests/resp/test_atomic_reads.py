@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import Busy, OutcomeUnknown, OutOfSpace, SnapshotExpired
-from shardkv.client.snapshots.calls import SnapshotsUnsupported
 from shardkv.client.txn import buffer
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import SMALL_BYTES, ReadBudget
@@ -173,7 +172,7 @@ async def test_a_read_whose_validation_gets_no_reply_is_not_an_unknown_write(wor
     client = SimulatedProxy(world).connect()
     with (
         mock.patch.object(ProxyClerk, "validate_reads", return_value=False),
-        mock.patch.object(ProxyClerk, "_get_from_snapshot", side_effect=SnapshotsUnsupported("too old")),
+        mock.patch.object(ProxyClerk, "_get_from_snapshot", side_effect=Busy("too many snapshots")),
         mock.patch.object(ProxyClerk, "_transact", side_effect=OutcomeUnknown("no reply")),
     ):
         failed, written = await client.pipeline([["MGET", "a", "z"], ["SET", "b", 1]])

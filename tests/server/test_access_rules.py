@@ -631,11 +631,11 @@ def test_the_history_of_a_range_needs_the_permission_to_read_all_of_it(authorize
 def test_a_watcher_gets_a_segment_only_if_it_may_read_all_of_it(authorizer: AccessControl) -> None:
     mine, both, other = ((b"app/", b"app0"),), ((b"app/", b"app0"), (b"other", b"other0")), ((b"x", b""),)
     asked = pack_poll(
-        Poll(bytes(WATCHER_BYTES), 0, [WatchSegment(ranges) for ranges in (mine, both, other)], 7)
+        Poll(bytes(WATCHER_BYTES), 0, [WatchSegment(ranges) for ranges in (mine, both, other)], True)
     )
     for name, denied in (("app", [False, True, True]), ("ro", [False] * 3), ("root", [False] * 3)):
         poll = unpack_poll(authorizer.admit(caller(name), "kv.watch", asked))
-        assert [part.is_denied for part in poll.segments] == denied and poll.queued_ms == 7
+        assert [part.is_denied for part in poll.segments] == denied and poll.wants_previous
 
 
 @pytest.mark.parametrize(

@@ -116,7 +116,7 @@ def poll(machine, after, segments=1, delivered=0, wants_previous=False):
     """The updates for this many watches of the retained prefix, which have seen the entry `after`."""
     cursor = WatchCursor(machine.incarnation, after, 1, delivered_changes=delivered)
     request = Poll(
-        bytes(WATCHER_BYTES), 0, [WatchSegment((RETAINED,), cursor)] * segments, None, wants_previous
+        bytes(WATCHER_BYTES), 0, [WatchSegment((RETAINED,), cursor)] * segments, wants_previous
     )
     return unpack_updates(parse_reply(run(watching.WatchService(REPLICA, machine).poll(pack_poll(request))))[1])
 

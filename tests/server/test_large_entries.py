@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from unittest import mock
 
 import pytest
 
-from shardkv import BadRequest, Change
+from shardkv import Change
 from shardkv.server import _large_entries, watching
 from shardkv.server._large_entries import ENCODING_BYTES, MAX_PIECE_BYTES, count_that_fits
 from shardkv.wire.kv.frames import PUT
-from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange
+from shardkv.wire.kv.history import HistoryPage, LoggedChange
 from shardkv.wire.kv.watches import (
     WATCHER_BYTES,
     Poll,
@@ -23,7 +22,6 @@ from shardkv.wire.kv.watches import (
     unpack_updates,
 )
 from tests.client.one_group import NOW_MS, OneGroup
-from tests.client.scripted_log import ScriptedLog
 from tests.helpers.waiting import eventually
 from tests.server.retained_changes import listed, passed_time, restart_without_buffers, retain, synced_token
 from tests.sim import loop
@@ -147,12 +145,6 @@ def test_a_page_is_divided_only_for_a_caller_that_can_continue_it():
     assert (last.changes, last.upto, last.ends_inside_entry) == (whole.changes[6:], 3, False)
 
 
-def test_no_change_is_repeated_if_an_earlier_release_sends_the_whole_entry_after_a_piece():
-    changes = [LoggedChange(version, 1000, b"a/1", b"", b"\0") for version in (1, 2, 3)]
-    log = ScriptedLog(HistoryPage(changes[:2], 0, 1, 0, ends_inside_entry=True), HistoryPage(changes, 1, 1, 0))
-    assert loop.run(log.versions()) == [1, 2, 3]
-
-
 @pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1, replicas=1, compact_bytes=1 << 30, segment_bytes=32 << 20)
 async def test_an_entry_above_the_real_size_of_a_message(world):
@@ -167,14 +159,6 @@ async def test_an_entry_above_the_real_size_of_a_message(world):
             assert isinstance(change, Change) and (change.key, len(change.value)) == (key, len(value) + 1)
     await eventually(lambda: mirror[keys[-1]].endswith(b"x"))
     assert [change.key async for change in clerk.history("a/", since=since)] == keys
-
-    pack, began = HistoryRequest.pack, asyncio.get_running_loop().time()
-    as_before_0_17 = mock.patch.object(
-        HistoryRequest, "pack", lambda self: pack(self._replace(after_version=None))
-    )
-    with as_before_0_17, pytest.raises(BadRequest, match=r"at most 64 MiB: .* upgrade the client"):
-        await listed(clerk, "a/", since)
-    assert asyncio.get_running_loop().time() - began < 1
 
 
 def test_watchers_at_one_position_share_a_reply_that_exceeds_the_cache():

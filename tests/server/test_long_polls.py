@@ -8,8 +8,7 @@ from math import inf
 import pytest
 
 from shardkv.client import DeadlineExceeded
-from shardkv.client.txn.reservations import RECHECK_SECONDS, Reservation, footprint_of
-from shardkv.wire.calls import Code, reject
+from shardkv.client.txn.reservations import Reservation, footprint_of
 from shardkv.wire.kv.reservations import LONG_POLL_SECONDS, POLL_SECONDS, TURN_SECONDS
 from tests.client import scripted_transactions as scripted
 from tests.client.scripted_transactions import BOTH, Queues, body_of
@@ -65,24 +64,6 @@ async def test_a_clerk_sends_long_polls_once_it_has_had_to_wait_in_its_only_grou
     queues.replies[1] = [scripted.WAITING, scripted.WAITING, scripted.FREE]
     assert (await queues.reserve(body, guard, timeout)).has_turn
     assert queues.actions() == actions
-
-
-@pytest.mark.parametrize(("pause", "next_poll"), [(1, "WAIT"), (RECHECK_SECONDS, "LONG_WAIT")])
-@in_virtual_time
-async def test_a_clerk_keeps_its_place_with_short_polls_if_the_leader_is_too_old(pause, next_poll):
-    queues = Queues()
-    queues.replies[1] = [
-        scripted.WAITING,
-        reject(Code.BAD_REQUEST),
-        scripted.FREE,
-        scripted.WAITING,
-        scripted.FREE,
-    ]
-    reservation = await queues.reserve(ONE_KEY)
-    assert reservation.has_turn and not reservation.is_rejected
-    await asyncio.sleep(pause)
-    await queues.reserve(ONE_KEY)
-    assert queues.actions() == f"WAIT LONG_WAIT WAIT WAIT {next_poll}"
 
 
 @in_virtual_time

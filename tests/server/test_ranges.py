@@ -291,7 +291,9 @@ def test_a_frame_has_the_lowest_sufficient_version() -> None:
     assert statuses(group.arrive(old)) == [Status.BAD_OPERATION, Status.OK]
     assert group.value(b"k") is None
     for version in (0, 1, 8):
-        with pytest.raises(MalformedFrame, match="this server reads 2 to 7"):
+        with pytest.raises(
+            MalformedFrame, match="this server reads 2 to 7" if version > 7 else "upgrade its package"
+        ):
             frames.read_header(command((PUT, b"k", b""), version=version))
     for version in (2, 3, 4, 5):
         owned = with_user_sessions(command((PUT, b"k", b""), version=version), "ada")

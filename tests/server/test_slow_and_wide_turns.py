@@ -9,11 +9,9 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.txn import covers
-from shardkv.client.txn.reservations import Reservation, footprint_of
 from shardkv.resp.transaction import MAX_OPERATIONS
 from shardkv.server.writes.turn_contender import Needs
 from shardkv.server.writes.turn_fairness import PROBATION_SECONDS, TICKET_GAP
-from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv import reservations
 from shardkv.wire.kv.frames import PUT, MalformedFrame
 from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome, Request
@@ -183,23 +181,6 @@ async def test_a_clerks_own_transactions_queue_behind_its_wide_one(world):
     clerk = world.clerk()
     await run_wide(world, Random(1), accounts_in(TWO_PREFIXES, 300), "rewrites", [clerk] * 9)
     assert not clerk._core.reservations.wide_writes
-
-
-@in_small_world
-async def test_a_wide_transaction_reserves_some_of_its_keys_if_an_old_server_denies_its_covers(world):
-    client = world.clerk()._core.reservations
-    send, reservation = client.send_request, Reservation(client)
-
-    def deny_covers(address, method, payload, timeout, on_reply):
-        packed = reservations.unpack_request(payload).footprint
-        if packed and unpack(packed).ranges:
-            on_reply(reject(Code.DENIED, "the range is outside the user's prefixes"))
-        else:
-            send(address, method, payload, timeout, on_reply)
-
-    client.send_request = deny_covers
-    footprint = footprint_of(Body(writes=tuple((PUT, key, b"") for key in accounts_in(ONE_PREFIX, 300))))
-    assert [await reservation.wait(footprint, 5.0) for _ in range(2)] == [False, True]
 
 
 @in_small_world

@@ -17,7 +17,7 @@ from shardkv.server._confirmations import Confirmations, aligned_deadline, is_pl
 from shardkv.state import commands
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.frames import DELETE, PUT
+from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchSegment, pack_poll, unpack_updates
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import NOW_MS, OneGroup
@@ -38,9 +38,9 @@ def now():
 # ---- Single polls
 
 
-async def poll(group, segment, wait_ms=0, queued_ms=None, watcher=0):
+async def poll(group, segment, wait_ms=0, watcher=0):
     """The update for the segment, or None if the poll is rejected."""
-    request = Poll(bytes([watcher]) * WATCHER_BYTES, wait_ms, [segment], queued_ms)
+    request = Poll(bytes([watcher]) * WATCHER_BYTES, wait_ms, [segment])
     code, body = parse_reply(await group.watches.poll(pack_poll(request)))
     return unpack_updates(body)[0] if code is Code.OK else None
 
@@ -142,10 +142,6 @@ def test_a_listing_takes_one_barrier_and_a_waiter_for_a_lock_none():
             request = Poll(bytes(WATCHER_BYTES), 0, [segment, WatchSegment(((b"x", b"y"),))])
             followed, _ = unpack_updates(parse_reply(await group.watches.poll(pack_poll(request)))[1])
             assert is_plain(followed) and barrier.call_count == 1
-            group._log(write(1, PUT, b"a/1", b"", NOW_MS))
-            group._log(write(2, DELETE, b"a/1", b"", NOW_MS))
-            assert values(await poll(group, segment, 1000, queued_ms=0)) == [b"", None]
-            assert barrier.call_count == 1
 
     loop.run(scenario())
 

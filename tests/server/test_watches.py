@@ -8,15 +8,14 @@ import asyncio
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
-from itertools import count
 from typing import ClassVar
 
 import pytest
 
-from shardkv.client import AsyncShardClerk, BadRequest, ClerkClosed
+from shardkv.client import AsyncShardClerk, ClerkClosed
 from shardkv.client.watches.manager import Change, Reset, Synced
-from shardkv.wire.calls import Code, ok_reply, parse_reply, reject
-from shardkv.wire.kv.frames import DELETE, PUT
+from shardkv.wire.calls import ok_reply, parse_reply
+from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.watches import (
     WATCHER_BYTES,
     Poll,
@@ -218,23 +217,6 @@ async def test_a_mirror_has_what_the_cluster_has(world: World) -> None:
         pairs["a/1"]
 
 
-def test_servers_without_watches_are_named_in_one_line() -> None:
-    class OldGroup(OneGroup):
-        async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
-            if method == "kv.watch":
-                return reject(Code.BAD_REQUEST, f"a group has no call {method!r}")
-            return await super().call(address, method, payload, timeout)
-
-    async def scenario() -> None:
-        async with AsyncShardClerk(["c:1"], dialer=OldGroup()) as clerk:
-            with pytest.raises(
-                BadRequest, match="the servers run a version without watches: upgrade all servers first"
-            ):
-                await anext(clerk.watch("a/"))
-
-    asyncio.run(scenario())
-
-
 def test_the_current_pairs_include_all_acknowledged_writes() -> None:
     """The replica that reads them may lag, so it first applies what was acknowledged elsewhere."""
 
@@ -248,55 +230,6 @@ def test_the_current_pairs_include_all_acknowledged_writes() -> None:
             assert [type(await anext(events)) for _ in range(3)] == [Reset, Change, Synced]
 
     asyncio.run(scenario())
-
-
-def test_the_next_waiter_is_notified_if_the_first_does_not_take_a_free_key() -> None:
-    async def scenario() -> None:
-        group = OneGroup()
-
-        def poll(name: int, parts: Sequence[WatchSegment]) -> asyncio.Task[bytes]:
-            asked = Poll(bytes([name]) * WATCHER_BYTES, 5000, parts, 1000 * name)
-            return asyncio.create_task(group.watches.poll(pack_poll(asked)))
-
-        group._log(write(1, PUT, b"a/1", b"held", NOW_MS))
-        (updates,) = unpack_updates(parse_reply(await poll(1, [WatchSegment(((b"a", b"b"),))]))[1])
-        second, first = poll(1, updates.segments), poll(2, updates.segments)
-        await asyncio.sleep(2)
-        group._log(write(2, DELETE, b"a/1", b"", NOW_MS))
-        others = count(3)
-        for notified in (first, second):
-            for _ in range(5):  # Other writes do not shorten the first waiter's time.
-                await asyncio.sleep(0.1)
-                group._log(write(next(others), PUT, b"z", b"", NOW_MS))
-            assert notified.done() and (notified is second or not second.done())
-            (updates,) = unpack_updates(parse_reply(await notified)[1])
-            assert [(key, value) for _, key, value in updates.changes] == [(b"a/1", None)]
-            await asyncio.sleep(0.6)
-        await group.watches.stop()
-
-    loop.run(scenario())
-
-
-def test_a_poll_after_a_key_was_taken_and_freed_returns_at_once() -> None:
-    async def scenario() -> None:
-        group, clock = OneGroup(), asyncio.get_running_loop().time
-
-        async def poll(parts: Sequence[WatchSegment]) -> WatchUpdate:
-            asked = pack_poll(Poll(bytes(WATCHER_BYTES), 5000, parts, 1000))
-            (updates,) = unpack_updates(parse_reply(await group.watches.poll(asked))[1])
-            return updates
-
-        group._log(write(1, PUT, b"a/1", b"held", NOW_MS))
-        parts = (await poll([WatchSegment(((b"a", b"b"),))])).segments
-        for number in (2, 4, 6):
-            group._log(write(number, DELETE, b"a/1", b"", NOW_MS))
-            began, updates = clock(), await poll(parts)
-            assert updates.changes and clock() - began < 0.1
-            parts = (replace(parts[0], cursor=updates.cursor),)
-            group._log(write(number + 1, PUT, b"a/1", b"held", NOW_MS))
-        await group.watches.stop()
-
-    loop.run(scenario())
 
 
 def test_the_cache_for_equal_polls_is_bounded() -> None:

@@ -2,7 +2,7 @@
 N`.
 
 Callers line up for a lock that is held, one after the other. Some are tasks of one clerk. Some
-give up, die or freeze. Clerks of an earlier release may compete for the lock all the time. The leader changes
+give up, die or freeze. Clerks that ignore the queue may compete for the lock all the time. The leader changes
 or the shard migrates, either before the lock is released or while the waiters are being served.
 """
 

@@ -32,7 +32,6 @@ from shardkv.wire.kv.frames import (
     Status,
     pack_delta,
 )
-from shardkv.wire.kv.short_ttls import has_short_ttl, round_up
 from shardkv.wire.kv.transactions import (
     AS_EXPECTED,
     RETRY_COMPARISON,
@@ -199,32 +198,13 @@ SHORT_PUT = (WITH_TTL, b"a", pack_with_ttl(999, PUT, b"1"))
         (PREPARE_FULL, prepared(1, Body(writes=(SHORT_PUT,)))),
     ],
 )
-def test_below_level_3_a_short_ttl_is_rejected_as_in_0_3_unless_it_is_rounded_up(
-    kind: int, argument: bytes
-) -> None:
+def test_below_level_3_a_short_ttl_is_rejected_as_in_0_3(kind: int, argument: bytes) -> None:
     group = Group(2)
     if kind == EXPIRE or argument.endswith(pack_ttl(5)):
         group.write(PUT, b"a", b"1")
     assert (
         send_to_participant(group, 7 if kind != PREPARE_FULL else 1, kind, argument)[0] == Status.BAD_OPERATION
     )
-    assert send_to_participant(group, 1, kind, round_up(kind, argument))[0] == Status.OK
-    if kind == PREPARE_FULL:
-        commit(group, 1)
-    assert group.machine.expiry.ttl_ms(b"a") == 1000
-
-
-def test_rounding_up_accepts_any_bytes_and_changes_nothing_but_short_ttls() -> None:
-    rng = Random(1)
-    samples = [(WITH_TTL, SHORT_PUT[2]), (PREPARE_FULL, prepared(1, Body(((b"b", b"2"),), (), (SHORT_PUT,))))]
-    for _ in range(2000):
-        kind, sample = rng.choice(samples)
-        damaged = bytearray(sample[: rng.choice([len(sample), rng.randrange(1, len(sample))])])
-        damaged[rng.randrange(len(damaged))] = rng.choice([0, 1, rng.randrange(256)])
-        argument = bytes(damaged)
-        rounded = round_up(kind, argument)
-        assert len(rounded) <= len(argument) and not has_short_ttl(kind, rounded)
-        assert (rounded != argument) == has_short_ttl(kind, argument)
 
 
 def test_ttls_migrate_exactly() -> None:

@@ -10,7 +10,6 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.history import HistoryPage, LoggedChange, PreviousTtl
 from shardkv.wire.kv.transactions import Body, pack
 from shardkv.wire.kv.ttl import TAKES_OVER, pack_hold, pack_with_ttl
-from shardkv.wire.kv.watches import Packer
 from tests.state.expiring_group import Group, commit, votes_yes
 from tests.state.one_machine import learn
 
@@ -84,11 +83,7 @@ def test_level_6_stores_no_lifetimes_and_raising_it_keeps_the_log_and_the_versio
     assert recorded(group) == [PreviousTtl.UNKNOWN, PreviousTtl.LOCK]
 
 
-def test_a_page_carries_the_lifetimes_unless_it_is_from_0_8():
+def test_a_page_carries_the_lifetimes():
     change = LoggedChange(5, 6, b"a", b"1", b"\0")
     page = HistoryPage([change._replace(previous_ttl=99)], 1, 2, 3, False, 4, now_ms=7)
     assert HistoryPage.unpack(page.pack()) == page
-    old = Packer()
-    old.numbers += (1, 2, 3, False, 1, 5, 6, False, 4)
-    old.strings += (b"a", b"1", b"\0")
-    assert HistoryPage.unpack(old.packed()) == HistoryPage([change], 1, 2, 3, False, 4)

@@ -36,8 +36,7 @@ def test_a_reply_is_malformed_unless_it_has_them_for_all_changes_or_for_none(fie
         unpack_updates(pack_updates([WatchUpdate(CHANGES, **fields)]))
 
 
-@pytest.mark.parametrize("queued_ms", [None, 5])
 @pytest.mark.parametrize("wants_previous", [False, True])
-def test_a_poll_requests_previous_values_only_if_its_watcher_wants_them(queued_ms, wants_previous):
-    poll = Poll(bytes(WATCHER_BYTES), 1000, [WatchSegment(((b"a", b"b"),))], queued_ms, wants_previous)
+def test_a_poll_requests_previous_values_only_if_its_watcher_wants_them(wants_previous):
+    poll = Poll(bytes(WATCHER_BYTES), 1000, [WatchSegment(((b"a", b"b"),))], wants_previous)
     assert unpack_poll(pack_poll(poll)) == poll

@@ -13,7 +13,7 @@ results. A write frame also goes into the Raft log, so replicas of later release
 The arguments and results of single operations in a frame:
 
     versions.py         conditions on a key's version
-    ttl.py              TTLs and leased keys; `short_ttls.py` rounds TTLs up for old groups
+    ttl.py              TTLs and leased keys; `short_ttls.py` detects TTLs under one second
     entries.py          a key's value, version and TTL, read at once
     transactions.py     transactions, and the messages of two-phase commit
     causality.py        the cluster time in those messages

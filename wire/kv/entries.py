@@ -8,16 +8,12 @@
 
     entry    flags u8 | TTL in ms u64 | length of the next two u8 | stamp | version u64 | value
 
-Servers of 0.3 ignore the value of a `TTL` read and reply with at most eight bytes, which is shorter than any
-entry. That is how a clerk recognizes them.
-
 The *stamp* is a version of the key's expiry. It changes whenever the key's deadline or holder changes, and a
 transaction includes it in its expectation (`transactions.fingerprint_of_entry`). It is opaque, except that it
 ends with the holder's fencing token.
 
-The flags say whether the stamp and the key's version (`versions.py`) are present. Older clerks skip a version
-that stands alone, but would take one that follows a stamp for a part of it. So only FOR_BOTH gets the two
-together. Servers up to 0.8 take FOR_BOTH for FOR_READ, and reply without a stamp.
+The flags say whether the stamp and the key's version (`versions.py`) are present. Only FOR_BOTH gets the two
+together.
 
 The *position* is that of the group's touches (`shardkv/state/touches.py`). A group that has none omits it with
 its tag. Servers of 0.17 take FOR_WATCH for FOR_READ.
@@ -51,7 +47,7 @@ class WireEntry(NamedTuple):
     ttl_ms: int | None  # None if the key does not expire.
     is_lock: bool = False
     stamp: bytes | None = None  # None if it was not requested, or if the group cannot validate deadlines.
-    version: int | None = None  # None if it was not requested, and below feature level 6.
+    version: int | None = None  # None if it was not requested.
 
     @property
     def ttl(self) -> float | None:
@@ -92,14 +88,9 @@ def fencing_token_in(entry: WireEntry) -> int | None:
     return int.from_bytes(entry.stamp[-TOKEN_BYTES:], "big") if entry.stamp else None
 
 
-def is_entry(reply: bytes) -> bool:
-    """Whether the reply to a `TTL` read is an entry, and not the bare TTL that a server of 0.3 sends."""
-    return len(reply) >= HEADER.size
-
-
 def unpack_entry(data: bytes) -> WireEntry:
     """Unpack the output of `pack_entry`. Raises MalformedFrame."""
-    if not is_entry(data):
+    if len(data) < HEADER.size:
         raise MalformedFrame("an entry is shorter than its header")
     flags, ttl_ms, length = HEADER.unpack_from(data)
     value_at = HEADER.size + length

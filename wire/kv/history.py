@@ -1,7 +1,7 @@
 """The wire format of `kv.history`, which reads one page of a group's change log. This module is pure.
 
 As in `watches.py`, a message is a list of numbers and a list of byte strings. Newer fields come at the end of
-their list, where older releases ignore them.
+their list.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import Packer, Span, Unpacker
+from shardkv.wire.upgrades import OLD_CLERK
 
 NOT_COVERED = (1 << 64) - 1  # As `covered_from_ms`, this means that the log covers no period.
 LAST_ENTRY = (1 << 64) - 1  # The page after this entry has a summary instead of changes.
@@ -35,18 +36,15 @@ class HistoryRequest(NamedTuple):
     joins: Sequence[tuple[int, int]]
     after: int = 0  # The page has the entries after this one. It counts only together with `through`.
     through: int = 0  # The last entry to read, or 0 to let the group choose both.
-    # The page omits the changes up to this version. None means that the caller, like those before 0.17, cannot
-    # continue a page that ends inside an entry.
-    after_version: int | None = None
-    detail: int = Detail.NONE  # Any other value needs an `after_version`.
+    after_version: int = 0  # The page omits the changes up to this version.
+    detail: int = Detail.NONE
 
     def pack(self) -> bytes:
         packer = Packer()
         packer.numbers += (self.since_ms, self.config_num, self.after, self.through, len(self.joins))
         for gid, config_num in self.joins:
             packer.numbers += (gid, config_num)
-        if self.after_version is not None:
-            packer.numbers += (self.after_version, self.detail)
+        packer.numbers += (self.after_version, self.detail)
         packer.strings += self.span
         return packer.packed()
 
@@ -58,7 +56,10 @@ class HistoryRequest(NamedTuple):
         numbers = unpacker.numbers(2 * join_count)
         joins = list(zip(numbers[::2], numbers[1::2], strict=True))
         start, end = unpacker.strings(2)
-        after_version = None if unpacker.is_exhausted else unpacker.numbers(1)[0]
+        if unpacker.is_exhausted:  # Such a clerk would miss the rest of an entry that a page divides.
+            raise MalformedFrame(OLD_CLERK)
+        (after_version,) = unpacker.numbers(1)
+        # A clerk of 0.17 omits this field. Delete in 0.19.
         detail = Detail.NONE if unpacker.is_exhausted else unpacker.numbers(1)[0]
         return cls((start, end), since_ms, config_num, joins, after, through, after_version, detail)
 
@@ -114,9 +115,9 @@ class HistoryPage(NamedTuple):
     through: int  # The last entry that the last page will cover.
     covered_from_ms: int  # The log has all changes of the requested keys from this wall time on.
     is_trimmed: bool = False  # Whether entries were trimmed between the previous page and this one.
-    first_join: int = 0  # The configuration in which the group first joined. It is 0 if the server omits it.
-    now_ms: int = 0  # The server's wall time. Version 0.8 omits it, and the changes' `previous_ttl`.
-    summary: bytes = b""  # A packed `LogSummary`, in the page after `LAST_ENTRY`. Version 0.8 omits it.
+    first_join: int = 0  # The configuration in which the group first joined.
+    now_ms: int = 0  # The server's wall time.
+    summary: bytes = b""  # A packed `LogSummary`, in the page after `LAST_ENTRY`.
     ends_inside_entry: bool = False  # Whether the page also has the first changes of the entry after `upto`.
     transactions: Sequence[LoggedTransaction] = ()
     detailed_from_ms: int = NOT_COVERED  # The log has all transactions and changes of TTLs from this time on.
@@ -151,21 +152,13 @@ class HistoryPage(NamedTuple):
             version, wall_ms, is_deleted = unpacker.numbers(3)
             key, value, previous = unpacker.strings(3)
             changes.append(LoggedChange(version, wall_ms, key, None if is_deleted else value, previous))
-        # The message of an older server ends before any of the following fields.
-        first_join = 0
-        if not unpacker.is_exhausted:
-            (first_join,) = unpacker.numbers(1)
-        now_ms = 0
-        if not unpacker.is_exhausted:
-            (now_ms,) = unpacker.numbers(1)
-            ttls = unpacker.numbers(count)
-            changes = [change._replace(previous_ttl=ttl) for change, ttl in zip(changes, ttls, strict=True)]
-        ends_inside_entry = not unpacker.is_exhausted and bool(unpacker.numbers(1)[0])
-        summary = b""
-        if unpacker.has_strings:
-            (summary,) = unpacker.strings(1)
+        first_join, now_ms = unpacker.numbers(2)
+        ttls = unpacker.numbers(count)
+        changes = [change._replace(previous_ttl=ttl) for change, ttl in zip(changes, ttls, strict=True)]
+        ends_inside_entry = bool(unpacker.numbers(1)[0])
+        (summary,) = unpacker.strings(1)
         detailed_from_ms, transactions = NOT_COVERED, []
-        if not unpacker.is_exhausted:
+        if not unpacker.is_exhausted:  # The page of a server of 0.17 ends here. Delete in 0.19.
             detailed_from_ms, detailed_count, transaction_count = unpacker.numbers(3)
             for _ in range(detailed_count):
                 at, transaction, kept_version, kept_bytes = unpacker.numbers(4)

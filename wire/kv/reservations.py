@@ -5,10 +5,10 @@
 
 A *footprint* is a transaction's body without its values. It must fit into one operation, so a wide transaction
 names only some of its keys, and adds *covers*: ranges that contain all of them. A cover has a tag in place of
-its fingerprint. Servers before 0.8 ignore the tag, and take every cover for a range that is read.
+its fingerprint.
 
 In place of a footprint, COMMIT may have the checksums of the transaction's writes, by which the leader
-recognizes the commit. Servers before 0.8 ignore them.
+recognizes the commit.
 
 A transaction in line is a *contender*. `shardkv/server/writes/turns.py` has the protocol. This module is pure.
 """
@@ -49,7 +49,7 @@ class Action(IntEnum):
     GUARD = 2  # Wait for the turn, and hold back other writes to the keys during it.
     COMMIT = 3  # Let transactions pass the guard, because the contender's own follows.
     LEAVE = 4
-    LONG_WAIT = 5  # Like WAIT, with a longer poll. Servers before 0.17 reject it.
+    LONG_WAIT = 5  # Like WAIT, with a longer poll.
 
     @property
     def max_poll_seconds(self) -> float:

@@ -9,7 +9,7 @@ which the group opened the snapshot as `acked_below`. A replica that has not app
 section with NOT_READY, and one that no longer has the snapshot with WRONG_GROUP.
 
 Access control writes a tag of the caller's name into the hold time of an OPEN and a CLOSE. So the log tells
-every replica who may close a snapshot. Release 0.5 ignores the tag.
+every replica who may close a snapshot.
 
 A *barrier* is a log entry that pauses writes, so that several groups can open a snapshot of the same instant.
 """

@@ -81,7 +81,7 @@ class WatchUpdate:
     reset: Span | None = None  # If set, the changes are a snapshot of the current pairs in this range.
     is_lost: bool = False  # True if this replica does not have the changes after the cursor.
     is_denied: bool = False
-    versions: Sequence[int] = ()  # The version of each change, or 0 if it has none. Empty from older servers.
+    versions: Sequence[int] = ()  # The version of each change, or 0 if it has none.
     previous: Sequence[bytes] = ()  # The packed previous value of each change, if the poll requested them.
     # If this is not 0, `segments` has only the polled one, which is confirmed as of this long before the reply.
     proof_age_ms: int = 0
@@ -203,9 +203,6 @@ class Poll(NamedTuple):
     watcher: bytes  # The watcher's id. Only the latest poll with this id stays pending.
     wait_ms: int  # How long the server may wait for an update.
     segments: Sequence[WatchSegment]
-    # How long the watcher has been queued. Queued watchers of the same ranges are notified of a change one at a
-    # time. None if the watcher is not queued, and is notified at once.
-    queued_ms: int | None = None
     wants_previous: bool = False  # Whether the reply should have the changes' previous values.
 
 
@@ -215,10 +212,8 @@ def pack_poll(poll: Poll) -> bytes:
     packer.strings.append(poll.watcher)
     for segment in poll.segments:
         packer.segment(segment)
-    if poll.queued_ms is not None:
-        packer.numbers.append(poll.queued_ms)
     if poll.wants_previous:
-        packer.strings.append(b"previous")  # A number would be read as `queued_ms`.
+        packer.strings.append(b"previous")
     return packer.packed()
 
 
@@ -230,9 +225,9 @@ def unpack_poll(data: bytes) -> Poll:
     if len(watcher) != WATCHER_BYTES:
         raise MalformedFrame(f"the name of a watcher must have {WATCHER_BYTES} bytes")
     requested = [unpacker.segment() for _ in range(segments)]
-    queued_ms = None if unpacker.is_exhausted else unpacker.numbers(1)[0]
+    # A clerk of 0.17 may add a number, which is ignored. So a new field cannot be one yet. Delete in 0.19.
     wants_previous = unpacker.has_strings
-    return Poll(watcher, wait_ms, requested, queued_ms, wants_previous)
+    return Poll(watcher, wait_ms, requested, wants_previous)
 
 
 def pack_updates(updates: Sequence[WatchUpdate]) -> bytes:
@@ -241,7 +236,7 @@ def pack_updates(updates: Sequence[WatchUpdate]) -> bytes:
     packer.numbers.append(len(updates))
     for update in updates:
         packer.update(update)
-    # Versions, previous values and the proofs' ages follow all updates, where older clerks ignore them.
+    # Versions, previous values and the proofs' ages follow all updates.
     ages = [update.proof_age_ms for update in updates]
     if any(ages) or any(update.versions or update.previous for update in updates):
         for update in updates:

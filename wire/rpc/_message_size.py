@@ -24,7 +24,7 @@ def sendable_reply(method: str, reply: bytes) -> bytes:
         return reply
     cause = _describe(f"the reply to {method}", len(reply))
     if method in READ_ONLY_CALLS:
-        return reject(Code.BAD_REQUEST, f"{cause}: request less at a time, or upgrade the client")
+        return reject(Code.BAD_REQUEST, f"{cause}: request less at a time")
     # Clients of all releases take `BAD_REQUEST` to mean that nothing was done. With this code, they try until
     # their timeout, and then report an unknown outcome with this text.
     return reject(Code.RETRY, f"{cause}, and the call may have had its effect")

@@ -61,6 +61,7 @@ from shardkv.wire.security.auth import (
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, client_proof, is_server_proof, key_id
 from shardkv.wire.security.tls import certificate_hash
+from shardkv.wire.upgrades import OLD_CLERK, UPGRADE_FIRST
 
 # The gRPC caller whose call the current task serves. A stream that the task opens with a user's login names it.
 ORIGIN: ContextVar[Origin | None] = ContextVar("ORIGIN", default=None)
@@ -487,7 +488,8 @@ class Authenticator:
     def greet(self, version: int, body: bytes, channel: Channel) -> Greeting:
         """Process a hello. Raises MalformedStream."""
         if version != PROTOCOL_VERSION:
-            return _reject(f"protocol version {version}, this server speaks {PROTOCOL_VERSION}")
+            remedy = OLD_CLERK if version < PROTOCOL_VERSION else UPGRADE_FIRST
+            return _reject(f"protocol version {version}, this server speaks {PROTOCOL_VERSION}: {remedy}")
         hello = Hello.decode(body)
         greeting = self._greet(hello, channel)
         # Only a process may name an origin. Otherwise any user could put others' certificates into the log.

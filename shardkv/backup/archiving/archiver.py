@@ -641,6 +641,7 @@ class Archiver:
         replies = await read_clocks(self._dialer, addresses)
         if cluster_times := [reply.now_ms for reply, _ in replies if reply.has_cluster_time]:
             return median_low(cluster_times)  # The entries need no correction, and so no reading.
+        # The rest serves only groups at level 13. Delete in 0.19.
         reading = reading_of(replies, len(addresses), own_ms)
         if reading is not None:
             # A quiet group gets no segments. Its next entries need only the readings on both sides of them.

@@ -85,7 +85,7 @@ class ClusterTime(Service):
 
     def now_ms(self) -> int:
         """The present, for readers. No applied entry is dated later, unless most clocks have been ahead."""
-        if not self._machine.has_cluster_time:
+        if not self._machine.has_cluster_time:  # Only a group at level 13 lacks it. Delete in 0.19.
             return self._replica.wall_ms()
         if not self._physical.has_voted:
             return max(self._unvoted_ms(), self._machine.wall_ms)

@@ -337,7 +337,7 @@ class LeaderTasks:
                 continue  # The target may have been recovered since it replied, and now rely on this copy.
             reply = pb.ServesReply.FromString(body or b"")
             self._time.observe(reply.log_time_ms)
-            # Below that level, a replica of an earlier release would ignore the flag.
+            # Below that level, a replica of 0.17 would ignore the flag. Delete in 0.19.
             can_flag_loss = self._machine.has_cluster_time
             after_loss = reply.after_loss and can_flag_loss
             if reply.yes:

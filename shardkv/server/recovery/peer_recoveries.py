@@ -19,7 +19,7 @@ class PeerRecoveries:
         self._terms: dict[Gid, Term] = {}
 
     def on_announced(self, gid: Gid, term: Term) -> None:
-        """Record that this group is recovering in this term. Release 0.17 sends 0 for both.
+        """Record that this group is recovering in this term. Release 0.17 sends 0 for both. Delete in 0.19.
 
         A repetition does not count, or two recovering groups could interrupt each other for ever.
         """

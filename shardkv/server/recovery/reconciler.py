@@ -356,6 +356,7 @@ class Reconciler:
     async def _skip_step(self, descriptor: ShardDescriptor) -> bool:
         shard, epoch = descriptor.shard, descriptor.epoch
         if descriptor.state is State.PULLING:
+            # A replica of 0.17 would ignore the flag, hence the check of the level. Delete in 0.19.
             step = commands.empty(shard, epoch, is_skip=self.machine.level >= Feature.SKIPPED_KEYS.level)
         elif descriptor.state is State.LENDING:
             step = commands.freeze(shard, epoch, descriptor.attempt)

@@ -1,6 +1,6 @@
 """Guards: they protect a transaction in its turn (`turns.py`) from writes that do not take turns.
 
-Plain writes and the transactions of older clerks ignore the line. If one of them makes the holder of a turn
+Plain writes and transactions without a reservation ignore the line. If one of them makes the holder of a turn
 fail, the holder requests a guard for its next attempt. The guard (`turn_contender.py::Guard`) goes
 through three steps:
 

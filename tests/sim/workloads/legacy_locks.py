@@ -1,6 +1,6 @@
-"""Clerks that acquire locks as releases 0.3 and 0.4 do: without a queue.
+"""Clerks that acquire locks as gRPC clients do: without a queue.
 
-They try a key at once, and wait with a queued watch if it is taken. So they can overtake waiters that have a
+They try a key at once, and wait with a watch if it is taken. So they can overtake waiters that have a
 ticket, and take a key for which the leader has just given a turn.
 """
 
@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.client import AsyncShardClerk, LockTimeout, legacy
+from shardkv.client import AsyncShardClerk, LockTimeout
 from shardkv.client.coordination import leases
 from shardkv.client.coordination.leases import Lease, LeaseKeepAlive, LockRequest, OnLost
+
+POLL_SECONDS = 10.0
 
 
 class LegacyKeepAlive(LeaseKeepAlive):
@@ -27,14 +29,12 @@ class LegacyKeepAlive(LeaseKeepAlive):
                     if watch is None:
                         raise
                     await asyncio.sleep(leases.OPTIONS.check_seconds)
-                left = legacy.OPTIONS.poll_seconds if deadline is None else deadline - self.loop.time()
+                left = POLL_SECONDS if deadline is None else deadline - self.loop.time()
                 if left <= 0:
                     raise LockTimeout(f"{request.name}: others held it")
                 if watch is None:
-                    watch = await self._owner.queued_watch((min(request.keys), max(request.keys) + b"\0"))
-                await leases._wait_until_free(
-                    watch, request.keys, taken, min(left, legacy.OPTIONS.poll_seconds)
-                )
+                    watch = await self._owner.watch((min(request.keys), max(request.keys) + b"\0"), None)
+                await leases._wait_until_free(watch, request.keys, taken, min(left, POLL_SECONDS))
         finally:
             if watch is not None:
                 watch.close()

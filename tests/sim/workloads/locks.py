@@ -2,7 +2,7 @@
 
 It checks that no two callers have a valid lease on the same lock at once, that fencing tokens only grow, and
 that every lock is free in the end. A holder that is connected all the time must keep its lock
-(`checks/connected_holders.py`). Every third clerk ignores the locks' queues, as earlier releases do.
+(`checks/connected_holders.py`). Every third clerk ignores the locks' queues, as gRPC clients do.
 """
 
 from __future__ import annotations

@@ -1,0 +1,148 @@
+"""A server or clerk that is too old causes one error that names the remedy, and nothing is written."""
+
+import asyncio
+
+import pytest
+
+from shardkv import BadRequest, ShardKVError
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv import frames
+from shardkv.wire.kv.entries import FOR_BOTH, FOR_READ
+from shardkv.wire.kv.history import HistoryRequest
+from shardkv.wire.kv.watches import WATCHER_BYTES, Packer, Poll, WatchSegment, unpack_poll
+from tests.client.one_clerk import against_one_group
+
+UPGRADE = "upgrade all servers first"
+BELOW_LEVEL_13 = "malformed request: the frame has version 7, but the group is below feature level 13"
+
+
+def intercept(group, reply_to):
+    """Let `reply_to(method, payload)` reply instead of the group, unless it returns None."""
+    call = group.call
+
+    async def intercepted(address, method, payload, timeout):
+        return reply_to(method, payload) or await call(address, method, payload, timeout)
+
+    group.call = intercepted
+
+
+def reject_ordered_frames(group, text, is_rejecting=lambda: True):
+    def reply_to(method, payload):
+        is_ordered = method == "kv.write" and frames.read_header(payload).version == frames.ORDERED_VERSION
+        return reject(Code.BAD_REQUEST, text) if is_ordered and is_rejecting() else None
+
+    intercept(group, reply_to)
+
+
+def incr_and_expire(clerk):
+    return asyncio.gather(clerk.incr("k", timeout=2), clerk.expire("k", 50, timeout=2), return_exceptions=True)
+
+
+# ---- Old servers
+
+
+@pytest.mark.parametrize(
+    ("text", "remedy"),
+    [
+        (BELOW_LEVEL_13, "shardkv admin raise-level"),
+        ("malformed request: the frame has version 7, but this server reads 2 to 6", UPGRADE),
+    ],
+    ids=["0.17 at a low level", "0.16"],
+)
+def test_a_rejected_frame_names_the_remedy_and_writes_nothing(text, remedy):
+    @against_one_group
+    async def scenario(group, clerk):
+        await clerk.put("k", "1")
+        reject_ordered_frames(group, text)
+        for error in await incr_and_expire(clerk):
+            assert isinstance(error, ShardKVError) and remedy in str(error), error
+            assert type(error).__name__ != "OutcomeUnknown"
+        entry = await clerk.get_entry("k")
+        assert (entry.value, entry.ttl) == (b"1", None)
+
+    scenario()
+
+
+@against_one_group
+async def test_a_leader_of_0_17_that_still_replays_its_log_fails_no_call(group, clerk):
+    await clerk.put("k", "1")
+    now = asyncio.get_running_loop().time
+    replayed_at = now() + 0.5
+    reject_ordered_frames(group, BELOW_LEVEL_13, lambda: now() < replayed_at)
+    assert await incr_and_expire(clerk) == [2, True] and now() >= replayed_at
+
+
+async def take_lock(clerk):
+    async with clerk.lock("k"):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("method", "use"),
+    [
+        ("kv.queue", take_lock),
+        ("kv.watch", lambda clerk: anext(clerk.watch("k"))),
+        ("kv.snapshot", lambda clerk: clerk.snapshot(prefix="k").__aenter__()),
+        ("kv.history", lambda clerk: anext(clerk.history("k", since=0))),
+    ],
+)
+def test_a_call_that_a_server_lacks_names_the_remedy(method, use):
+    @against_one_group
+    async def scenario(group, clerk):
+        unknown = reject(Code.BAD_REQUEST, f"a group has no call {method!r}")
+        intercept(group, lambda called, _: unknown if called == method else None)
+        with pytest.raises(BadRequest, match=UPGRADE):
+            await use(clerk)
+        assert group.value(b"k") is None
+
+    scenario()
+
+
+@against_one_group
+async def test_a_history_page_without_the_later_fields_names_the_remedy(group, clerk):
+    page = Packer()
+    page.numbers += (1, 1, 0, False, 0, 1)
+    intercept(group, lambda method, _: ok_reply(page.packed()) if method == "kv.history" else None)
+    with pytest.raises(BadRequest, match=UPGRADE):
+        await anext(clerk.history("k", since=0))
+
+
+@against_one_group
+async def test_a_transaction_fails_if_it_cannot_validate_a_ttl(group, clerk):
+    await clerk.put("k", "1", ttl=50)
+    read_entries = clerk._read_entries
+    clerk._read_entries = lambda keys, purpose, timeout: read_entries(
+        keys, FOR_READ if purpose == FOR_BOTH else purpose, timeout
+    )  # An old server replies to both alike, without a stamp.
+    with pytest.raises(BadRequest, match=UPGRADE):
+        async with clerk.transaction() as tx:
+            tx.put("other", "1")
+            await tx.get_entry("k")
+    assert group.value(b"other") is None
+
+
+# ---- Old clerks
+
+
+def test_a_history_request_that_cannot_continue_a_page_names_the_remedy():
+    request = Packer()
+    request.numbers += (0, 1, 0, 0, 0)
+    request.strings += (b"a", b"b")
+    with pytest.raises(frames.MalformedFrame, match="upgrade its package"):
+        HistoryRequest.unpack(request.packed())
+    request.numbers.append(5)  # A clerk of 0.17 sends this field, but not the next.
+    assert HistoryRequest.unpack(request.packed()).after_version == 5
+
+
+def test_a_frame_of_the_first_release_names_the_remedy():
+    with pytest.raises(frames.MalformedFrame, match="upgrade its package"):
+        frames.read_header(frames.MAGIC + bytes([frames.FIRST_VERSION - 1]) + bytes(64))
+
+
+def test_a_lock_waiter_of_0_17_is_an_ordinary_watcher():
+    segment, poll = WatchSegment(((b"a", b"b"),)), Packer()
+    poll.numbers += (3000, 1)
+    poll.strings.append(bytes(WATCHER_BYTES))
+    poll.segment(segment)
+    poll.numbers.append(250)  # It has waited for this many milliseconds.
+    assert unpack_poll(poll.packed()) == Poll(bytes(WATCHER_BYTES), 3000, [segment])
