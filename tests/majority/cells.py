@@ -32,7 +32,6 @@ class Kind(Enum):
     WITH_SPARE = "with_spare"  # Nodes, and a fourth machine that can replace the faulty one.
     UNFOUNDED = "unfounded"
     UPGRADED = "upgraded"  # Nodes whose groups still have the feature level of an earlier release.
-    RAISED = "raised"  # An earlier release has founded it by hand, and only its groups have been raised since.
     MAP_LOST = "map_lost"  # Nodes whose controllers have all lost their disks.
     TLS = "tls"  # Real nodes, with TLS and access control.
     LOCAL = "local"  # The real processes of `shardkv up`, with a secret.

@@ -59,7 +59,7 @@ class Cluster:
             self.stack.callback(forget)
             self._write_files()
             self.start()
-            if self.kind not in (Kind.UNFOUNDED, Kind.UPGRADED, Kind.RAISED, Kind.MAP_LOST):
+            if self.kind not in (Kind.UNFOUNDED, Kind.UPGRADED, Kind.MAP_LOST):
                 self._fill()
             self.stack = self.stack.pop_all()
         return self

@@ -261,7 +261,6 @@ LAST_MAJORITY = Refusal(REJECTED, "would have 1 caught-up voter of 3", "First st
 RENEW_FIRST = Refusal(REJECTED, LAST_MAJORITY.cause, "First renew the TLS files of {faulty}")
 NO_FOUNDING = Refusal(UNREACHABLE, "every node must reply, but {faulty}", "Start it")
 NO_RECOVERY = Refusal(UNREACHABLE, NO_FOUNDING.cause, "leave it out", option="--controllers n2:7400,n3:7400")
-FIRST_USE = Refusal(REJECTED, "the first use of .*{faulty} does not reply", "start or replace it")
 KEEPS_LEVEL = Refusal(REJECTED, "keeps its level.*{faulty} does not reply", "start or replace it")
 
 MACHINES = [
@@ -287,8 +286,6 @@ MACHINES = [
         shows="every shard serves",
     ),
     command("admin raise-level", with_every_machine(KEEPS_LEVEL), (Kind.UPGRADED,), shows="has risen"),
-    command("admin move-rate 100", with_every_machine(FIRST_USE), (Kind.RAISED,)),
-    command("admin retain data/", with_every_machine(FIRST_USE), (Kind.RAISED,)),
     command(
         "init --recover --timeout 8",
         with_every_machine(NO_RECOVERY, ALWAYS),

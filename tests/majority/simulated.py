@@ -16,11 +16,10 @@ from unittest import mock
 
 from shardkv.client.runtime.waiting import Wakeup
 from shardkv.raft.membership.reconfigure import transfer_leadership
-from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.features import FLOOR
 from tests.helpers.waiting import eventually
 from tests.majority.cells import LINK_BYTES_PER_SECOND, LOOKUP_SECONDS, Condition, Kind
 from tests.majority.cluster import Cluster
-from tests.shardctrler.older_controllers import founded_by_an_earlier_release
 from tests.sim import loop
 from tests.sim.environment.name_server import NameServer
 from tests.sim.environment.network import SimDialer
@@ -179,17 +178,10 @@ class SimulatedByHand(SimulatedCluster):
     """Machine N has replica N of the controllers and of each group."""
 
     async def _start_world(self) -> None:
-        if self.kind is Kind.RAISED:
-            self.stack.enter_context(founded_by_an_earlier_release())
         self.world = World(SEED, Settings(auto="off"))
         await self.world.start_all()
         await self.world.join(1, 2)
         await self.world.settle()
-
-    def start(self) -> None:
-        super().start()
-        if self.kind is Kind.RAISED:
-            self.run("admin raise-level")
 
     def _first_machine(self):
         return [process for process in self.world.processes.values() if process.replica == 1]
@@ -240,7 +232,7 @@ class SimulatedNodes(SimulatedCluster):
 
     async def _start_world(self) -> None:
         self.world = NodeWorld(SEED, Settings(auto="off", certificates=self.condition is Condition.EXPIRED))
-        older = {"level": Feature.VERSIONS.level - 1} if self.kind is Kind.UPGRADED else {}
+        older = {"level": FLOOR} if self.kind is Kind.UPGRADED else {}
         for _ in range(3):
             self.world.add_node(slots=2, **older)
 

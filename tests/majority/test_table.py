@@ -25,9 +25,7 @@ from tests.majority.simulated import SimulatedByHand, SimulatedNodes
 ROWS = [*commands.ROWS, *processes.ROWS, *calls.ROWS]
 COLUMNS = [condition for condition in Condition if condition is not Condition.HEALTHY]
 REAL = {Kind.TLS: RealNodes, Kind.LOCAL: LocalProcesses}
-CLUSTERS = (
-    dict.fromkeys(Kind, SimulatedNodes) | dict.fromkeys([Kind.BY_HAND, Kind.RAISED], SimulatedByHand) | REAL
-)
+CLUSTERS = dict.fromkeys(Kind, SimulatedNodes) | {Kind.BY_HAND: SimulatedByHand} | REAL
 
 # In virtual time, a row may take twice as long as in a healthy cluster, and this much more.
 EXTRA_SECONDS = {

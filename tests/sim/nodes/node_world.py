@@ -225,7 +225,7 @@ class NodeWorld(World):
                 if method in NOTICE_CALLS:
                     return await agent.handle_notice_call(method, payload)
                 if method == "node.status":
-                    return ok_reply(ReplicaStatus(node=agent.report("/data")).encode())
+                    return ok_reply(ReplicaStatus(node=agent.report("/data"), knows_level=node.level).encode())
                 return await agent.handle_found(payload) if method == "node.found" else agent.redirect()
 
             node.agent = agent
