@@ -128,3 +128,20 @@ def test_a_renewal_of_the_secret_waits_for_a_dead_node_or_its_decommission():
         assert secret.strip() not in Path("secret-0").read_text()
         with pytest.raises(ShardKVError, match="copy that file from a machine that has the new one"):
             nodes.enter_context(ShardClerk(nodes.addresses, login=Operator(secret.strip()))).get("k")
+
+
+def test_a_running_node_does_not_get_the_secret_that_follows_its_decommission():
+    secret = fresh_secret()
+    for n in range(4):
+        Path(f"secret-{n}").write_text(secret)
+    with Nodes(lambda n: f"--secret-file secret-{n}") as nodes:
+        for n in range(3):
+            nodes.start(n)
+        assert not (result := nodes.run("init --admin root")).exit_code, result.output
+        nodes.start(3)
+        until(lambda: nodes.run("admin node list").stdout.count(" active ") == 4)
+        result = nodes.run(f"admin node decommission {HOSTS[3]} --wait")
+        assert "the cluster has a new secret" in result.stdout, result.output
+        assert Path("secret-3").read_text() == secret
+        assert run(f"count --controllers {nodes.join} --secret-file secret-3 --timeout 2").exit_code
+        assert not (result := nodes.run("count")).exit_code, result.output
