@@ -39,6 +39,8 @@ class Group:
             if low <= layout.data_key(key) < high:
                 yield layout.data_key(key), value
 
+    restorable_pairs = pairs
+
     def ttls(self, held_range: HeldRange) -> Iterator[tuple[bytes, int, int]]:
         return (
             (*each, LAST_FENCE)

@@ -1,17 +1,25 @@
 """The rise to the floor changes no value, not even one that looks as if it had a header."""
 
 import asyncio
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from random import Random
 from unittest import mock
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.restoring.restore import Restore
 from shardkv.server import marked_values
 from shardkv.server.group import GroupServer
 from shardkv.state.values import HEADER, MARKER
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.status import ReplicaStatus
+from tests.backup.in_memory import InMemory
+from tests.doubles import inline
 from tests.server.feature_levels import settled_levels, supporting
 from tests.sim.world import in_world
 
@@ -77,6 +85,20 @@ async def test_a_member_of_0_17_holds_up_that_rise_and_the_status_names_the_keys
             assert parse_reply(reply)[0] is not Code.OK
     assert await settled_levels(world) == {FLOOR}
     assert await clerk.multi_get(PAIRS) == PAIRS
+
+
+@mock.patch.object(asyncio, "to_thread", inline)
+@in_empty_world
+async def test_a_backup_from_before_the_rise_restores_the_same_values(world):
+    clerk, store = await fill_old_group(world), InMemory()
+    manifest = await Backup(world.controller, world._dialer, store, Random(1)).create()
+    await upgrade(world)
+    await clerk.delete_range(b"a", b"z")
+    with tempfile.TemporaryDirectory() as directory, closing(Restore(store, Path(directory))) as restore:
+        ranges = await restore.rebuild(manifest, None)
+        written = await restore.write(world.controller, world._dialer, ranges, "backup")
+    assert await clerk.multi_get(PAIRS) == PAIRS
+    assert written == (len(PAIRS), sum(len(key + value) for key, value in PAIRS.items()))
 
 
 @pytest.mark.parametrize("limit", ["MAX_KEY_BYTES", "MAX_VALUE_BYTES"])

@@ -31,7 +31,7 @@ from shardkv.state.digests import ABOVE_ALL
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.txn.participant import ParticipantState
-from shardkv.state.values import HEADER, MARKER
+from shardkv.state.values import HEADER, MARKER, escaped
 from shardkv.storage.database import RocksOptions
 from shardkv.storage.engine import Engine
 from shardkv.storage.rocks import RocksEngine
@@ -136,6 +136,11 @@ class RebuiltGroup:
     def pairs(self, held_range: HeldRange) -> Iterator[tuple[bytes, bytes]]:
         """The pairs in a range, by engine keys."""
         return self._engine.scan(*layout.data_range(held_range.start, held_range.end))
+
+    def restorable_pairs(self, held_range: HeldRange) -> Iterator[tuple[bytes, bytes]]:
+        """Like `pairs`, as a group with versions must store them."""
+        pairs = self.pairs(held_range)
+        return pairs if self.machine.has_versions else ((item, escaped(value)) for item, value in pairs)
 
     def ttls(self, held_range: HeldRange) -> Iterator[tuple[bytes, int, int]]:
         """The expiring keys in a range, each with its remaining TTL in ms and its fencing token."""

@@ -506,7 +506,9 @@ class Restore:
 
     def _pairs(self, ranges: list[HeldRange], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """All pairs in [start, end), by engine keys, in order."""
-        return chain.from_iterable(self._groups[part.group].pairs(part) for part in _clip(ranges, start, end))
+        return chain.from_iterable(
+            self._groups[part.group].restorable_pairs(part) for part in _clip(ranges, start, end)
+        )
 
     def _ttl_records(self, ranges: list[HeldRange], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The TTL records in [start, end), by engine keys.
