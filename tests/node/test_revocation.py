@@ -125,7 +125,9 @@ def test_a_retired_node_cannot_rejoin_with_its_overwritten_certificate(tmp_path,
         until(lambda: "cannot use its new TLS files" in str([each["problems"] for each in nodes()]))
         broken.write_bytes(intact)
 
-        advice = succeed(f"admin node decommission {RETIRED} --wait {admin}").split("`")[1]
+        # The command ends although it loses its own certificate.
+        as_retired = f"--controllers {first} {files(f'old/{RETIRED}/node')}"
+        advice = succeed(f"admin node decommission {RETIRED} --wait {as_retired}").split("`")[1]
         assert len(json.loads(Path("pki/revoked.json").read_text())) == 1
         assert "revoked 1 certificate, and found 1 revoked" in succeed(
             f"{advice.removeprefix('shardkv ')} {admin}"
