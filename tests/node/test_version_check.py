@@ -28,8 +28,8 @@ FOUNDER = ProcessOptions(1, ("a:1", "b:1", "c:1"), Path("data"), "cluster", gid=
 LATER_MEMBER = replace(FOUNDER, replica=4, peers=(), joins_as="d:1")
 
 
-def running(version):
-    return ok_reply(ReplicaStatus(version=version).encode())
+def running(version, level=FLOOR):
+    return ok_reply(ReplicaStatus(version=version, knows_level=level).encode())
 
 
 async def check(reply_of_c, options=FOUNDER, level=0):
@@ -50,12 +50,12 @@ async def check(reply_of_c, options=FOUNDER, level=0):
         await version_check.check_member_versions(directory, options, None, Secrets(()))
 
 
-@pytest.mark.parametrize("version", ["0.16.0", "0.2.0", ""])
+@pytest.mark.parametrize("reply", [running("0.16.0"), running("0.2.0", 0), running(""), running("0.18.0", 9)])
 @pytest.mark.parametrize("options", [FOUNDER, replace(FOUNDER, gid=0), replace(LATER_MEMBER, gid=0)])
 @in_virtual_time
-async def test_an_older_member_is_named_with_the_remedy(options, version):
-    with pytest.raises(CannotStart, match=f"c:1 runs version {version}.*stop all of them"):
-        await check(running(version), options)
+async def test_an_older_member_is_named_with_the_remedy(options, reply):
+    with pytest.raises(CannotStart, match=r"c:1 runs a version before 0\.17.*stop all of them"):
+        await check(reply, options)
 
 
 @pytest.mark.parametrize(

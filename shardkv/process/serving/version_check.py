@@ -25,6 +25,7 @@ from shardkv.wire.rpc.status import request_status
 from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.status import ReplicaStatus
 
 PREVIOUS_RELEASE = (0, 17)
 TIMEOUT_SECONDS = 1.0  # A member on a dead machine delays the start by this much.
@@ -42,7 +43,7 @@ async def check_member_versions(
     dialer = TcpDialer(options.cluster, certificates, login, FoundingId(options.founding))
     try:
         members = await _find_members(dialer, options)
-        await _check_versions(dialer, options.gid, sorted(set(members) - {options.address}))
+        await _check_members(dialer, options.gid, floor, sorted(set(members) - {options.address}))
     finally:
         await dialer.close()
 
@@ -60,15 +61,16 @@ async def _find_members(dialer: Dialer, options: ProcessOptions) -> tuple[str, .
     return ()
 
 
-async def _check_versions(dialer: Dialer, gid: int, addresses: list[str]) -> None:
-    versions = await asyncio.gather(*(_version_at(dialer, gid, address) for address in addresses))
+async def _check_members(dialer: Dialer, gid: int, floor: int, addresses: list[str]) -> None:
+    statuses = await asyncio.gather(*(_status_at(dialer, gid, address) for address in addresses))
     previous = ".".join(map(str, PREVIOUS_RELEASE))
-    for address, version in zip(addresses, versions, strict=True):
-        if version is not None and _release(version) < PREVIOUS_RELEASE:
+    for address, status in zip(addresses, statuses, strict=True):
+        # The level alone misses controllers of 0.16. A source tree may report another version.
+        if status is not None and (status.knows_level < floor or _release(status.version) < PREVIOUS_RELEASE):
             raise CannotStart(
-                f"the replica at {address} runs version {version or 'unknown'}, but a rolling upgrade works "
-                f"only from {previous}. This replica's data is unchanged. Upgrade all servers to {previous} "
-                "first, or stop all of them before you start this version"
+                f"the replica at {address} runs a version before {previous}, from which there is no rolling "
+                f"upgrade. This replica's data is unchanged. Upgrade all servers to {previous} first, or stop "
+                "all of them before you start this version"
             )
 
 
@@ -77,11 +79,11 @@ def _release(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
 
-async def _version_at(dialer: Dialer, gid: int, address: str) -> str | None:
-    """The version of the member, or None if it sends no status. One that is starting is not waited for."""
+async def _status_at(dialer: Dialer, gid: int, address: str) -> ReplicaStatus | None:
+    """The status of the member, or None if it sends none. One that is starting is not waited for."""
     method, payload = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            return (await request_status(dialer, address, method, TIMEOUT_SECONDS, payload)).version
+            return await request_status(dialer, address, method, TIMEOUT_SECONDS, payload)
     except (TimeoutError, Unreachable, HandshakeFailed, ValueError):
         return None

@@ -22,7 +22,6 @@ EVENTS = {
     "admin move",
     "admin split",
     "admin merge",
-    "reads without a version",
     "levels raised",
     "locks with versions",
     "pages read from change logs",

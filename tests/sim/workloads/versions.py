@@ -79,7 +79,6 @@ class Versioning:
         self._retained = self._letters[1:] if seed % 5 == 0 else [b""]
         self.pause_factor = 1.0  # This factor scales the pauses between calls.
         self.counts = Counter[str]()
-        self.has_old_groups = False  # Whether a key may lack a version.
         # `ChangesLost` is correct only for a consumer that began before this time.
         self.logs_lost_until = -inf
         self._numbers = itertools.count()
@@ -195,15 +194,12 @@ class Versioning:
     # ---- Rules 1 and 2
 
     def _observe(self, key: bytes, version: int | None, value: bytes | None, at_least: int = 0) -> None:
-        if version is None:
-            assert self.has_old_groups, f"{key!r} has no version"
-            self.counts["reads without a version"] += 1
-        else:
-            require(version >= at_least, VersionFell, f"{key!r} has version {version}, not {at_least} or more")
-            first = self._values[key].setdefault(version, value)
-            require(first == value, VersionFell, f"{key!r} has {first!r} and {value!r} at version {version}")
-            self._highest[key] = max(self._highest[key], version)
-            self.counts["versions compared with earlier ones"] += at_least > 1
+        assert version is not None, f"{key!r} has no version"
+        require(version >= at_least, VersionFell, f"{key!r} has version {version}, not {at_least} or more")
+        first = self._values[key].setdefault(version, value)
+        require(first == value, VersionFell, f"{key!r} has {first!r} and {value!r} at version {version}")
+        self._highest[key] = max(self._highest[key], version)
+        self.counts["versions compared with earlier ones"] += at_least > 1
         self._succeeded(key, value)
 
     def _succeeded(self, key: bytes, value: bytes | None) -> None:
@@ -259,10 +255,8 @@ class Versioning:
             else:
                 await self._lock(clerk, rng.choice(self._locks))
                 return
-        except BadRequest as error:
-            if not self.has_old_groups or "raise-level" not in str(error):
-                raise
-            self.counts["conditions refused below level 6"] += 1
+        except BadRequest:
+            raise
         except ShardKVError:
             pass  # If the write took effect, a read or a watch may reveal that.
         else:
