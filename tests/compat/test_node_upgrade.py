@@ -1,32 +1,53 @@
-"""A rolling upgrade of nodes from recent releases, with TLS, access control, and clerks of both versions."""
+"""Rolling upgrades of nodes from the last release, with TLS, access control, and clients of both versions."""
 
 import json
 import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from threading import Event
 
 import pytest
 
 from shardkv.process.local_cluster import free_port_base
+from shardkv.shardctrler.machine import LEVEL as CONTROLLER_LEVEL
 from shardkv.testing import SHARDKV
 from shardkv.wire.kv.features import LEVEL
 from tests.check.sources import ROOT
-from tests.compat.releases import code_of, run_with
-from tests.helpers.refusals import assert_refused
+from tests.compat.releases import LAST_RELEASE, code_of, run_with
+from tests.harness import nursery
 from tests.helpers.waiting import until
 from tests.node.workload import KEYS
 
 PORTS = 23  # A node with one slot has this many.
 NODE_FILES = ["--tls-cert", "pki/127.0.0.1/node.pem", "--tls-key", "pki/127.0.0.1/node.key"]
+OLD_LEVELS = CONTROLLER_LEVEL - 1, LEVEL - 1
+NEW_LEVELS = CONTROLLER_LEVEL, LEVEL
+# With this `sitecustomize`, the hour before the rise is over at once.
+SHORT_HOUR = """
+from shardkv.observe.diagnosing import levels
+from shardkv.process.cluster_wide import level_raiser
+levels.PROBATION_SECONDS = level_raiser.POLL_SECONDS = 1.0
+"""
+# With this one, the last release founds a cluster at the levels that an upgraded one has.
+LOW_LEVELS = """
+from shardkv.server.migration import tasks
+from shardkv.shardctrler.server import ControllerServer
+tasks.new_incarnation = lambda rng: rng.getrandbits(32) << 32
+ControllerServer._recorded_founder_level = lambda self: 0
+"""
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400), pytest.mark.usefixtures("replicas_from_nursery")]
 
 
 class Nodes:
     """Four nodes on this machine. A `version` is the environment that selects a release."""
 
     def __init__(self, directory, stack):
-        first = free_port_base(4 * PORTS)
+        first = free_port_base(4 * PORTS + 1)
+        self._proxy_port, self._is_over = first + 4 * PORTS, Event()
         self.addresses = [f"127.0.0.1:{first + n * PORTS}" for n in range(4)]
         self._directory, self._stack, self._running, self._workloads = directory, stack, {}, {}
         self._admin = {
@@ -82,6 +103,34 @@ class Nodes:
         self._workloads[progress] = self._spawn(command, version | self._admin, stdin=subprocess.PIPE)
         self.wait_for_writes()
 
+    def start_proxy_workload(self, version):
+        """Count through a Redis proxy, without any retry."""
+        import redis  # The quick tier lacks this package.
+
+        added = self.run(version, "admin", "user", "add", "app", "--role", "read-write", "-o", "json")
+        options = f"serve redis --port {self._proxy_port} --plaintext --timeout 60"
+        options += " --tls-cert pki/redis.pem --tls-key pki/redis.key"
+        self.run(version, "certs", "pki", "--redis")
+        self._spawn([*SHARDKV, *options.split()], version | self._admin)
+        login = {"username": "app", "password": json.loads(added.stdout)["token"]}
+        client = redis.Redis(port=self._proxy_port, socket_timeout=70, retry=None, **login)
+        self._stack.enter_context(client)
+
+        def is_listening():
+            with suppress(redis.ConnectionError):
+                return client.ping()
+
+        def count():
+            total = 0
+            while not self._is_over.wait(0.05):
+                total += 1
+                assert client.pipeline(transaction=False).incr("n").expire("n", 900).execute() == [total, True]
+            return total
+
+        until(is_listening)
+        self._counting = self._stack.enter_context(ThreadPoolExecutor(1)).submit(count)
+        self._stack.callback(self._is_over.set)
+
     def wait_for_writes(self):
         """Wait until each workload has written to all of its keys once more."""
         wanted = {progress: progress.stat().st_size + len(KEYS) + 1 for progress in self._workloads}
@@ -94,6 +143,8 @@ class Nodes:
         for workload in self._workloads.values():
             workload.stdin.close()
             assert workload.wait(60) == 0
+        self._is_over.set()
+        assert self._counting.result(70) > 0
 
     def settled_status(self, version, nodes):
         status = {}
@@ -113,78 +164,108 @@ def placement(status):
     return {node["id"]: node["replicas"] for node in status["nodes"]}
 
 
-def group_levels(status):
-    """For each replica of a group, its feature level, and the newest one that it supports."""
-    replicas = [replica for group in status["groups"].values() for replica in group.values()]
-    return [(replica["level"], replica["knows_level"]) for replica in replicas]
+def levels_of(status):
+    """The controllers' level, and that of each group."""
+    return status["levels"]["controllers"], *status["levels"]["groups"].values()
 
 
-@pytest.mark.processes
-@pytest.mark.timeout(400)
-@pytest.mark.usefixtures("replicas_from_nursery")
-@pytest.mark.parametrize("release", ["0.17"])
-def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_path_factory):
-    new = dict(os.environ)
-    old_code = code_of(release, tmp_path_factory)
-    old = new | {"PYTHONPATH": str(old_code)}
-    imported = run_with(old_code, [sys.executable, "-P", "-c", "import shardkv; print(shardkv.__file__)"])
-    assert imported.stdout.startswith(str(old_code)), "the old code is not in use"
+def customized(version, directory, source):
+    """The same version with this `sitecustomize`."""
+    directory.mkdir()
+    (directory / "sitecustomize.py").write_text(source)
+    path = os.pathsep.join(filter(None, (str(directory), version.get("PYTHONPATH"))))
+    nursery.add_release(path)
+    return version | {"PYTHONPATH": path}
+
+
+@pytest.fixture
+def new():
+    return dict(os.environ)
+
+
+@pytest.fixture
+def old(new, tmp_path_factory):
+    code = code_of(LAST_RELEASE, tmp_path_factory)
+    imported = run_with(code, [sys.executable, "-P", "-c", "import shardkv; print(shardkv.__file__)"])
+    assert imported.stdout.startswith(str(code)), "the old code is not in use"
+    return new | {"PYTHONPATH": str(code)}
+
+
+@pytest.fixture
+def nodes(tmp_path):
     with ExitStack() as stack:
-        nodes = Nodes(tmp_path, stack)
-        nodes.found(old)
-        nodes.start_workload("old", old)
-        nodes.start_workload("new", new)
-        before = placement(nodes.settled_status(new, 3))
-
-        if release == "0.7.1":
-            # Such a node serves no health check at its own port, so it cannot be told from one that is down.
-            assert_refused(nodes.readiness(new, 0), 3, "does not answer")
-        elif release == "0.8":
-            assert_refused(nodes.readiness(new, 0), 1, "needs release 0.9")
-        else:
-            until(lambda: not nodes.readiness(new, 0).returncode, seconds=90)
-        for n in range(3):
-            nodes.restart(n, new, commands=new if n % 2 else old)
-            # At first, the leaders of the group and of the controllers still run the old release.
-            until(lambda n=n: not nodes.readiness(new, n).returncode, seconds=90)
-        assert placement(nodes.settled_status(old, 3)) == before, "the upgrade has replaced a replica"
-        assert placement(nodes.settled_status(new, 3)) == before
-
-        # One node is rolled back. In the mixed cluster, a controller and a replica then move to an old node.
-        nodes.start(3, old)
-        nodes.restart(0, old, commands=new)
-        nodes.settled_status(new, 4)
-        nodes.run(old, "admin", "node", "decommission", nodes.addresses[1], "--wait")
-        assert [len(node["replicas"]) for node in nodes.settled_status(new, 3)["nodes"]] == [2, 2, 2]
-        nodes.wait_for_writes()
-        nodes.finish_workloads()
+        yield Nodes(tmp_path, stack)
 
 
-@pytest.mark.processes
-@pytest.mark.timeout(400)
-@pytest.mark.usefixtures("replicas_from_nursery")
-def test_the_level_rises_only_on_request_after_an_upgrade_a_rollback_and_another_upgrade(
-    tmp_path, tmp_path_factory
-):
-    new = dict(os.environ)
-    old = new | {"PYTHONPATH": str(code_of("0.17", tmp_path_factory))}
-    with ExitStack() as stack:
-        nodes = Nodes(tmp_path, stack)
-        nodes.found(old)
-        nodes.start_workload("old", old)
-        nodes.start_workload("new", new)
-        (old_level, _), *_ = group_levels(nodes.settled_status(old, 3))
-        assert old_level < LEVEL
+def test_nodes_roll_back_within_the_hour_and_under_a_hold_and_otherwise_rise(nodes, old, new, tmp_path):
+    hasty = customized(new, tmp_path / "short-hour", SHORT_HOUR)
+    nodes.found(old)
+    nodes.start_workload("old", old)
+    nodes.start_workload("new", new)
+    nodes.start_proxy_workload(old)
+    before = placement(nodes.settled_status(new, 3))
 
-        for version, supported in (new, LEVEL), (old, old_level), (new, LEVEL):
-            for n in range(3):
-                nodes.restart(n, version, commands=version)
-            assert group_levels(nodes.settled_status(version, 3)) == [(old_level, supported)] * 3
+    for n in range(3):
+        nodes.restart(n, new, commands=new if n % 2 else old)
+        # At first, the leaders of the group and of the controllers still run the old release.
+        until(lambda n=n: not nodes.readiness(new, n).returncode, seconds=90)
+    status = nodes.settled_status(new, 3)
+    assert levels_of(status) == OLD_LEVELS and not status["levels"]["blockers"]
+    assert 3000 < status["levels"]["probation_seconds"] <= 3600
+    nodes.run(new, "backup", "create", "./backups")
+    nodes.run(new, "backup", "archive", "./backups", "--once")
+    for n in range(3):
+        nodes.restart(n, old, commands=new)
+        if n == 0:  # Controllers of both releases apply the hold, and then only old ones keep it.
+            nodes.run(new, "admin", "raise-level", "--hold", "1d")
+    nodes.run(old, "admin", "check")
+    nodes.run(old, "backup", "verify", "./backups")
+    nodes.run(old, "backup", "archive", "./backups", "--once")
 
-        nodes.run(new, "admin", "raise-level")
-        nodes.run(new, "admin", "raise-level", "0")
-        until(lambda: group_levels(nodes.settled_status(new, 3)) == [(LEVEL, LEVEL)] * 3)
-        nodes.restart(0, new, commands=new)
-        nodes.settled_status(new, 3)
-        nodes.run(new, "admin", "check")
-        nodes.finish_workloads()
+    for n in range(3):
+        nodes.restart(n, hasty, commands=old)
+    status = nodes.settled_status(new, 3)
+    assert levels_of(status) == OLD_LEVELS and 86_000 < status["levels"]["hold_seconds"] <= 86_400
+    nodes.restart(0, old, commands=new)
+    nodes.run(new, "admin", "raise-level", "--hold", "0")
+    nodes.run(new, "admin", "check")
+    status = nodes.settled_status(new, 3)
+    assert levels_of(status) == OLD_LEVELS and len(status["levels"]["blockers"]) == 3
+    nodes.restart(0, hasty, commands=new)
+    until(lambda: levels_of(nodes.settled_status(new, 3)) == NEW_LEVELS)
+
+    assert placement(nodes.settled_status(old, 3)) == before, "an upgrade has replaced a replica"
+    nodes.wait_for_writes()
+    nodes.run(new, "admin", "check")
+    nodes.finish_workloads()
+
+
+def test_a_cluster_at_level_4_follows_the_changelog_and_waits_for_its_last_node(nodes, old, new, tmp_path):
+    nodes.found(customized(old, tmp_path / "low-levels", LOW_LEVELS))
+    nodes.start_workload("old", old)
+    nodes.start_proxy_workload(old)
+    until(lambda: levels_of(nodes.settled_status(new, 3)) == (None, 4))  # A TTL has raised it so far.
+
+    nodes.run(old, "admin", "raise-level")
+    nodes.run(old, "admin", "raise-level", "0")
+    nodes.start_workload("new", new)
+    for n in range(3):
+        nodes.restart(n, new, commands=old)
+    nodes.run(new, "admin", "node", "pause")  # So the fourth node gets no replica.
+    nodes.start(3, old)
+    blocker = f"the node at {nodes.addresses[3]} runs an older version"
+    assert nodes.settled_status(new, 4)["levels"]["blockers"] == [blocker]
+    assert blocker in nodes.run(new, "admin", "raise-level", check=False).stderr
+
+    # In the mixed cluster, a controller and a replica move to the old node.
+    nodes.run(new, "admin", "node", "resume")
+    nodes.run(old, "admin", "node", "decommission", nodes.addresses[1], "--wait")
+    status = nodes.settled_status(new, 3)
+    assert [len(node["replicas"]) for node in status["nodes"]] == [2, 2, 2] and levels_of(status) == OLD_LEVELS
+    nodes.restart(3, new, commands=new)
+    nodes.settled_status(new, 3)
+    nodes.run(new, "admin", "raise-level")
+    assert levels_of(nodes.settled_status(new, 3)) == NEW_LEVELS
+    nodes.wait_for_writes()
+    nodes.run(new, "admin", "check")
+    nodes.finish_workloads()
