@@ -117,7 +117,7 @@ def test_all_controllers_are_lost(tmp_path: Path) -> None:
         while (shown := attempt(live, *command)).returncode and time.monotonic() < deadline:
             time.sleep(0.5)
         assert "nothing is written yet" in shown.stdout and "group 2 at" in shown.stdout, shown
-        assert "1 user; access control is on" in shown.stdout and "removed users" in shown.stdout
+        assert "1 user; access control is on" in shown.stdout and "no group has kept" not in shown.stdout
         done = attempt(live, *command, "--yes")
         assert done.returncode == 0, done.stderr
         with ShardClerk(live.controllers, login=Login("ada", token)) as later:

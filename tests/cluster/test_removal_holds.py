@@ -218,6 +218,14 @@ async def test_a_recovered_controller_admits_only_operators_and_the_rebuild_keep
     assert (await world.controller.users(5.0))["version"] > version + 1000
 
 
+@secured
+async def test_a_rebuild_warns_if_no_group_has_kept_its_majority(world):
+    await prepare(world)
+    for gid in (CONTROLLER, 1):
+        await world.recover(await world.leader(gid))
+    assert ALL_MAJORITIES_LOST in await rebuild_map(world, lost=True)
+
+
 @in_world(groups=(1, 2), shards=1, controllers=1, users=True, logins=True)
 async def test_watches_waiters_and_holders_lose_a_prefix_during_a_move_and_an_election(world):
     await enable_access_control(world)

@@ -25,6 +25,7 @@ from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
     CALL,
     HAS_CONNECTION_QUOTA,
+    MAX_PAYLOAD_BYTES,
     MAX_PING_SECONDS,
     MAX_QUEUED_BYTES,
     MESSAGE,
@@ -477,7 +478,8 @@ class ServerStream(Stream):
 
     def _on_batch_reply(self, number: int, method: str, payload: bytes, rechecks: int, reply: bytes) -> None:
         if self._transport is not None:
-            reply = self._within_limits(method, reply)
+            if self.queued_bytes or len(reply) > MAX_PAYLOAD_BYTES:  # Hot path: this saves two calls.
+                reply = self._within_limits(method, reply)
             if rechecks != self._rechecks:
                 reply = self._late_rejection(method, payload) or reply
             if method not in self._fast_paths:  # A caller with a fast path has no quota.
