@@ -24,7 +24,9 @@ from tests.majority.real import LocalProcesses, RealCluster, RealNodes
 MAY_NOT_CHECK = Refusal(REJECTED, "{faulty} does not reply", option="--force")
 MAY_BE_LOCKED_OUT = Refusal(REJECTED, "{faulty} does not answer", option="--force")
 NO_RENEWAL = Refusal(REJECTED, "was not renewed: {faulty} does not answer", "[Ss]tart")
-OLD_SECRET_WORKS = Refusal(REJECTED, f"is (changed|deleted), but .*{NO_RENEWAL.cause}", is_partial=True)
+OLD_SECRET_WORKS = Refusal(
+    REJECTED, f"(is changed|is deleted|has the new token), but .*{NO_RENEWAL.cause}", is_partial=True
+)
 NO_MAP_FOR_PROXY = Refusal(ErrorReply, "controller")
 
 JOINING = "--id 9 --join 127.0.0.1:{free_port} --secret-file data/secret"
@@ -151,6 +153,7 @@ ROWS = [
         before=[f"admin user add {name} --role admin" for name in ("first", "second", "last")]
         + [enable_access],
     ),
+    command("admin user token second", with_every_machine(OLD_SECRET_WORKS), LOCAL),
     command("admin user remove second", with_every_machine(OLD_SECRET_WORKS), LOCAL),
     Row("serve group", serve_group, ALWAYS, LOCAL),
     Row("serve controller", serve_controller, ALWAYS, LOCAL),

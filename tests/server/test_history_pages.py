@@ -115,9 +115,7 @@ def test_a_shard_that_has_arrived_ends_a_gap_only_if_the_caller_misses_its_chang
 def poll(machine, after, segments=1, delivered=0, wants_previous=False):
     """The updates for this many watches of the retained prefix, which have seen the entry `after`."""
     cursor = WatchCursor(machine.incarnation, after, 1, delivered_changes=delivered)
-    request = Poll(
-        bytes(WATCHER_BYTES), 0, [WatchSegment((RETAINED,), cursor)] * segments, wants_previous
-    )
+    request = Poll(bytes(WATCHER_BYTES), 0, [WatchSegment((RETAINED,), cursor)] * segments, wants_previous)
     return unpack_updates(parse_reply(run(watching.WatchService(REPLICA, machine).poll(pack_poll(request))))[1])
 
 
