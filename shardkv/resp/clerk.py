@@ -17,9 +17,7 @@ from typing import Any, TypeVar, assert_never, cast
 from shardkv.client.errors import (
     DeadlineExceeded,
     OutcomeUnknown,
-    PermissionDenied,
     ShardKVError,
-    TransactionConflict,
     TransactionTooLarge,
 )
 from shardkv.client.internal import ClerkInternals
@@ -538,10 +536,6 @@ class ProxyClerk(LoginClerk):
         """Read without a snapshot. If the keys keep changing, a commit that writes nothing validates them."""
         try:
             return await self.run_optimistically(gets, ()) or []
-        except PermissionDenied:
-            # Only the validating commit may have been denied. Otherwise, a plain read is denied too.
-            await self._read_each([probe(step[1], was_done) for step in gets])
-            raise TransactionConflict("the keys kept changing, and no snapshot of them was available") from None
         except OutcomeUnknown as error:
             raise DeadlineExceeded("the keys were not read at one moment before the timeout") from error
 

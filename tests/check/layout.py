@@ -182,6 +182,7 @@ PURE = {
     "wire/kv/features.py",
     "wire/kv/causality.py",
     "wire/kv/frames.py",
+    "wire/kv/key_ranges.py",
     "wire/kv/small_frames.py",
     "wire/security/secret_strength.py",
     "wire/security/secrets.py",

@@ -217,16 +217,6 @@ async def test_a_group_without_known_addresses_gives_no_turn():
     assert not queues.polls
 
 
-@in_virtual_time
-async def test_a_wide_transaction_whose_covers_are_denied_reserves_only_some_keys_next_time():
-    queues = Queues()
-    queues.replies[1] = [reject(Code.DENIED), FREE]
-    reservation = await queues.reserve(WIDE)
-    assert not reservation.has_turn
-    assert await reservation.wait(footprint_of(WIDE), 10)
-    assert unpack(queues.polls[-1].request.footprint) == body_of(numbered_keys(MAX_KEYS))
-
-
 @pytest.mark.parametrize(("timeout", "actions"), [(0, ""), (4, "WAIT LEAVE")])
 @in_virtual_time
 async def test_a_wait_takes_at_most_half_of_the_timeout(timeout, actions):

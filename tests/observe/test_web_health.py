@@ -22,6 +22,7 @@ from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import Config
 from shardkv.web import server
 from shardkv.web.assets import bundle
+from shardkv.web.document import page_json
 from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.status import NodeReport
 from tests.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of
@@ -50,7 +51,7 @@ LENDING, FROZEN = (leader({1: {}, 2: {"state": state, "peer": 2}}) for state in 
 def test_the_verdict_follows_from_the_problems(
     replicas: dict[str, Any], verdict: str, unavailable: list[int]
 ) -> None:
-    document = server.page_json("name", cluster(**replicas), 0.0, {})
+    document = page_json("name", cluster(**replicas), 0.0, {})
     health = document["health"]
     assert (health["verdict"], health["unavailable_shards"]) == (verdict, unavailable)
     assert sorted(problem["text"] for problem in health["problems"]) == sorted(document["problems"])
@@ -63,14 +64,12 @@ def test_the_verdict_follows_from_the_problems(
     assert exported["shardkv_unavailable"][0].value == (verdict == "critical")
 
 
-@pytest.mark.parametrize(
-    ("times", "age"),
-    [([{}], None), ([{"backup_ms": 0}], None), ([{"backup_ms": 1000}, {"backup_ms": 7000}], 2)],
-)
-def test_the_page_has_the_age_of_the_newest_backup_that_any_controller_knows(times, age):
-    controllers = {f"c:{n}": FOLLOWER | {"wall_ms": 9000} | each for n, each in enumerate(times)}
+@pytest.mark.parametrize(("ages_ms", "age"), [([], None), ([8000, 2000], 2)])
+def test_the_page_has_the_age_of_the_newest_backup_that_any_controller_knows(ages_ms, age):
+    backups = [{}, *({"backup": {"age_ms": each, "has_succeeded": True}} for each in ages_ms)]
+    controllers = {f"c:{n}": FOLLOWER | {"backups": each} for n, each in enumerate(backups)}
     overview = overview_of(CONFIG, controllers | {"dead:1": None}, {})
-    assert server.page_json("name", overview, 0.0, {})["backup_age_seconds"] == age
+    assert page_json("name", overview, 0.0, {})["backup_age_seconds"] == age
 
 
 def test_the_history_is_bounded_and_rounded_for_a_user_with_prefixes() -> None:
@@ -161,7 +160,7 @@ def test_an_outage_has_current_rates_the_nodes_and_no_invented_shard(monkeypatch
 @pytest.mark.parametrize(("strangers", "total"), [([], 1), ([{"gid": 1}], None)])
 def test_an_empty_map_is_drawn_only_if_no_other_was_lost(strangers, total):
     overview = overview_of(Config(), {"c:1": leader({}) | {"strangers": strangers}})
-    assert server.page_json("name", overview, 0.0, {})["total"] == total
+    assert page_json("name", overview, 0.0, {})["total"] == total
 
 
 def test_a_map_with_groups_is_known_while_the_controllers_wait_for_a_rebuild():

@@ -16,14 +16,13 @@ from shardkv.server.reads.reader import Reader
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
-from shardkv.wire.kv.snapshots import Outcome, SnapshotReply
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import in_world
 
 without_snapshots = mock.patch.object(
-    SnapshotService, "handle", mock.AsyncMock(return_value=SnapshotReply(Outcome.NOT_YET))
+    SnapshotService, "_on_snapshot", mock.AsyncMock(return_value=reject(Code.OUT_OF_SPACE, "no space"))
 )
 
 
@@ -212,16 +211,15 @@ async def test_exists_fails_if_the_reads_of_others_leave_no_memory_to_validate_i
 async def test_a_reader_that_gets_no_snapshot_is_denied_only_if_it_may_not_read(world):
     await spread(world)
     client = SimulatedProxy(world).connect()
-    call, denied, denied_after_commit = world.network.call, {"kv.write"}, set()
+    call, denied = world.network.call, {"kv.write"}
 
     async def call_as_reader(source, address, method, payload, timeout):
         if method not in denied or not source.startswith("proxy"):
             return await call(source, address, method, payload, timeout)
-        denied.update(denied_after_commit)
         return reject(Code.DENIED, "this user may not do that")
 
     world.network.call = call_as_reader
     for command in "MGET", "EXISTS":
-        assert str(await client(command, "a", "z")).startswith("-UNAVAILABLE")
-    denied_after_commit.add("kv.read")
+        assert str(await client(command, "a", "z")).startswith("-OOM")
+    denied.add("kv.read")
     assert str(await client("MGET", "a", "z")).startswith("-NOAUTH")

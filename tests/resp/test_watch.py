@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client.errors import BadRequest, PermissionDenied
+from shardkv.client.errors import PermissionDenied
 from shardkv.resp import connection, parser, session, transaction
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.state.touches import TouchRing
@@ -123,16 +123,6 @@ async def test_versions_do_not_lower_the_limit_of_a_transaction(world):
         await client("WATCH", "c", "d")
         await other.pipeline([["SET", "c", 1], ["DEL", "c"]])
         assert await execute(client, "GET c", "SET z 4") == ABORTED
-
-
-@in_world(**SMALL)
-async def test_a_group_that_rejects_versions_makes_exec_read_first(world):
-    client, other = await two_clients(world)
-    await client.pipeline([["SET", "a", 1], ["WATCH", "a"]])
-    await other("SET", "a", 1)
-    with mock.patch.object(client.proxy.clerk._internals, "transact", side_effect=BadRequest("no versions")):
-        assert await execute(client, "SET a 2") == ABORTED
-        assert (await execute(client, "SET a 2")).startswith("-ERR")
 
 
 @pytest.mark.costly

@@ -14,14 +14,18 @@ from shardkv.wire.status import ReplicaStatus, ShardStatus
     [("FROZEN", None, {7}), ("FROZEN", (b"a", b"m"), set()), ("PULLING", None, set())],
 )
 def test_a_complete_copy_without_boundaries_is_known_by_its_id(state, span, unbounded):
-    row = SimpleNamespace(state=state, span=span, epoch=3, peer=2, waiting=0, is_served=False)
+    row = SimpleNamespace(
+        state=state, span=span, epoch=3, peer=2, waiting=0, is_served=False, has_skipped_keys=False
+    )
     status = SimpleNamespace(shards={7: row}, config_num=3, may_be_outdated=False)
     assert ForeignCopies([status], [], SimpleNamespace(num=3, by_id={})).unbounded == unbounded
 
 
 @pytest.mark.parametrize(("config_num", "is_superseded"), [(3, False), (4, True)])
 def test_a_copy_supersedes_a_migration_only_once_the_group_knows_its_change(config_num, is_superseded):
-    row = SimpleNamespace(state="SERVING", span=(b"a", b"m"), epoch=4, peer=0, waiting=0, is_served=False)
+    row = SimpleNamespace(
+        state="SERVING", span=(b"a", b"m"), epoch=4, peer=0, waiting=0, is_served=False, has_skipped_keys=False
+    )
     status = SimpleNamespace(shards={7: row}, config_num=4, may_be_outdated=False)
     copies = ForeignCopies([status], [], SimpleNamespace(num=config_num, by_id={}))
     assert (

@@ -15,7 +15,6 @@ from shardkv.client.change_history import survey as history_survey
 from shardkv.client.change_history.pager import _is_cut_short
 from shardkv.client.errors import OutOfSpace
 from shardkv.state import commands
-from shardkv.wire.kv.log_summary import LogSummary
 from tests.server.retained_changes import listed, passed_time, retain
 from tests.server.retained_transactions import begin, commit_and_abandon, move, three_groups
 from tests.sim.world import in_world
@@ -241,16 +240,6 @@ async def test_keys_that_are_still_at_a_departed_group_are_a_gap(world):
     with pytest.raises(ChangesLost, match="only from"):
         await listed(clerk, "a", since)
     assert await listed(clerk, "z", since) == []
-
-
-@three_groups
-async def test_all_groups_are_read_if_the_servers_send_no_summaries(world):
-    clerk, since = await begin(world)
-    await clerk.put("a", "1")
-    await move(world, b"a", 2)
-    await clerk.put("a", "2")
-    with mock.patch.object(LogSummary, "pack", return_value=b""):
-        assert await values(clerk, "a", since) == b"12"
 
 
 # ---- A recovery during a listing

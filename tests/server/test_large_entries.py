@@ -135,14 +135,12 @@ async def test_history_and_undo_pass_divided_entries(world):
 
 
 @with_small_pieces
-def test_a_page_is_divided_only_for_a_caller_that_can_continue_it():
+def test_a_page_ends_inside_a_large_entry_and_the_next_one_continues_it():
     machine = restarted_after(*BEGINNING, writes(*[(PUT, key, VALUE) for key in KEYS[:7]]))
-    whole = history(machine)
-    assert (len(whole.changes), whole.upto, whole.ends_inside_entry) == (7, 3, False)
-    first = history(machine, after_version=0)
-    assert (first.changes, first.upto, first.ends_inside_entry) == (whole.changes[:6], 2, True)
+    first = history(machine)
+    assert ([each.key for each in first.changes], first.upto, first.ends_inside_entry) == (KEYS[:6], 2, True)
     last = history(machine, after=2, through=3, after_version=first.changes[-1].version)
-    assert (last.changes, last.upto, last.ends_inside_entry) == (whole.changes[6:], 3, False)
+    assert ([each.key for each in last.changes], last.upto, last.ends_inside_entry) == (KEYS[6:7], 3, False)
 
 
 @pytest.mark.costly

@@ -158,19 +158,14 @@ async def test_range_reads_and_comparisons_yield_once_their_shared_time_is_used_
 
 
 @pytest.mark.parametrize(
-    ("level", "upgrade_is_imminent", "status"),
-    [
-        (0, True, Status.NOT_YET),
-        (0, False, Status.NO_VERSIONS),
-        (2, True, Status.NO_VERSIONS),
-        (6, False, Status.OK),
-    ],
+    ("level", "is_below_floor", "status"),
+    [(0, True, Status.NOT_YET), (0, False, Status.NO_VERSIONS), (6, True, Status.OK)],
 )
 @in_virtual_time
-async def test_a_comparison_of_versions_is_postponed_only_by_a_new_group_that_is_about_to_have_them(
-    level, upgrade_is_imminent, status
+async def test_a_comparison_of_versions_is_postponed_only_while_a_group_rises_to_them(
+    level, is_below_floor, status
 ):
-    reader = reader_of(OneReplica(level=level), upgrade_is_imminent=lambda: upgrade_is_imminent)
+    reader = reader_of(OneReplica(level=level), is_below_floor=lambda: is_below_floor)
     of_version, of_value = comparison((b"k", fingerprint_of_version(0))), comparison((b"k", None))
     frame = read_frame(read_section(COMPARE, [b"k"], of_version), read_section(COMPARE, [b"k"], of_value))
     assert statuses_in(await reader.read(frame)) == [status, Status.OK]
@@ -194,17 +189,12 @@ def test_a_validation_that_has_read_its_limit_leaves_the_other_reads_to_the_next
 
 
 @pytest.mark.parametrize(
-    ("level", "is_imminent", "expected"),
-    [
-        (Feature.EXACT_DEADLINES.level - 1, True, Status.NOT_YET),
-        (Feature.EXACT_DEADLINES.level - 1, False, Status.OK),
-        (Feature.EXACT_DEADLINES.level, True, Status.OK),
-    ],
+    ("level", "is_below_floor", "expected"),
+    [(0, True, Status.NOT_YET), (0, False, Status.OK), (Feature.VERSIONS.level, True, Status.OK)],
 )
 @in_virtual_time
-async def test_a_transactions_read_of_a_ttl_waits_only_for_its_level(level, is_imminent, expected):
-    replica = OneReplica(PAIRS[:1])
-    replica.machine.level = level
-    reader = reader_of(replica, upgrade_is_imminent=lambda: is_imminent)
+async def test_a_read_of_an_entry_waits_only_while_a_group_rises_to_versions(level, is_below_floor, expected):
+    replica = OneReplica(PAIRS[:1], level=level)
+    reader = reader_of(replica, is_below_floor=lambda: is_below_floor)
     reply = await reader.read(read_frame(read_section(TTL, KEYS[:1], FOR_TRANSACTION)))
     assert statuses_in(reply) == [expected]

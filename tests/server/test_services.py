@@ -88,4 +88,5 @@ async def test_the_order_of_the_status_does_not_depend_on_the_order_of_the_servi
     keys = list(server.status().as_json())
     with mock.patch.object(server, "services", server.services[::-1]):
         assert list(server.status().as_json()) == keys
-    assert keys[keys.index("gid") :] == list(KEY_ORDER[KEY_ORDER.index("gid") :])
+    expected = [key for key in KEY_ORDER[KEY_ORDER.index("gid") :] if key != "floor_obstacles"]  # It has none.
+    assert keys[keys.index("gid") :] == expected

@@ -57,7 +57,6 @@ def announces(level=Feature.TABLES.level, engine_has_tables=True, end=FROM_K, **
     "obstacle",
     [
         {"left_bytes": OPTIONS.min_bytes_for_tables_if_empty - 1},
-        {"level": Feature.TABLES.level - 1},
         {"engine_has_tables": False},
         {"has_tables": False},
         {"frozen": True},

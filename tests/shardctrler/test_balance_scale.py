@@ -46,7 +46,7 @@ def test_a_load_is_not_spread_more_thinly_than_is_useful():
 )
 def test_a_target_gets_no_more_of_a_hot_shard_than_its_share(groups, key, to):
     scene = Scene([9000], *[[0]] * (groups - 1))
-    scene.sample(1)
+    scene.change(1, keys=tuple(b"00001%02d/name" % n for n in range(100)))  # Each gap can have a boundary.
     (split,) = scene.decide().operations
     assert (split.kind, split.to) == ("split", to)
     assert abs(int(split.key.ljust(7, b"0")) - int(key.ljust(7, b"0"))) <= 1

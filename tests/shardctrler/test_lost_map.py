@@ -267,10 +267,9 @@ def test_keys_that_two_groups_claim_are_given_to_neither() -> None:
     """One of them may have come back with old disks."""
     low, high = holdings(1, 7, b"", b"m"), holdings(2, 8, b"m", b"")
     assert [shard.gid for shard in plan([low, high], 1, 3).changes[-1].initial] == [1, 2]
-    with pytest.raises(AdminRejection, match="groups 1 and 2 both claim the keys from 'k' to 'm'"):
-        plan([low, holdings(2, 8, b"k", b"")], 1, 3)
-    with pytest.raises(AdminRejection, match="groups 1 and 2 both claim the keys from 'k' to the end"):
-        plan([holdings(1, 7, b"", b""), holdings(2, 8, b"k", b"")], 1, 3)
+    for end in b"m", b"":
+        with pytest.raises(AdminRejection, match="the groups disagree on some keys"):
+            plan([holdings(1, 7, b"", end), holdings(2, 8, b"k", b"")], 1, 3)
     with pytest.raises(AdminRejection, match="two groups have number 1: at h7:1 and at h9:1"):
         plan([low, holdings(1, 9, b"m", b"")], 1, 3)
 

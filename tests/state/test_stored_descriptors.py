@@ -9,6 +9,7 @@ import pytest
 from shardkv.shardctrler.shard_map import Group
 from shardkv.state.codec import decode_descriptor, encode_descriptor
 from shardkv.state.ownership import Cursor, Event, QueuedEvent, RestoreLock, ShardDescriptor, State
+from shardkv.wire.kv.key_ranges import KeyRanges
 
 QUEUED_EVENT = QueuedEvent(
     event=Event.SPLIT,
@@ -52,8 +53,9 @@ DESCRIPTOR = ShardDescriptor(
     grace_until_ms=24,
     floors=((b"floor", 25),),
     halted_for=26,
+    skipped_keys=KeyRanges.of([(b"a", b"b")]),
 )
-# Version 0.10 stores these bytes for that descriptor, except for the last line, which 0.12 adds.
+# Version 0.10 stores these bytes for that descriptor, except for the last two lines, which 0.12 and 0.18 add.
 STORED = bytes.fromhex(
     "080b1003180c220573746172742a03656e643218080d1208736f757263653a311208736f757263653a32180e380f4010"
     "4a110802120b636f707920637572736f721811523b0806101f1a0b6576656e7420737461727422096576656e7420656e"
@@ -61,6 +63,7 @@ STORED = bytes.fromhex(
     "61636b75701829202a282b32022c2d3801420e726573746f726520637572736f72701578168001018a010e7365737369"
     "6f6e20637572736f72900117980118a201090a05666c6f6f721019"
     "a8011a"
+    "b2010e0100000001000000010000006162"
 )
 
 

@@ -2,31 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from unittest import mock
-
-from shardkv import shardkv_pb2 as pb
 from shardkv.backup.restoring.restore import RebuiltGroup
-from shardkv.server.migration import source
-from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.server.reads.validation import validate_reads
-from shardkv.state.codec import cursor_to_pb
-from shardkv.state.ownership import DATA, Cursor
 from shardkv.state.values import HEADER, MARKER
 from shardkv.wire.kv import transactions
 from shardkv.wire.kv.frames import PUT
 from tests.state.versioned_groups import Groups
-
-
-def test_a_table_for_a_lower_level_has_no_headers():
-    groups, writer = Groups(6, 5), mock.Mock(**{"finish.return_value": None})
-    groups.write(PUT, b"k", b"value")
-    _, shard, epoch = groups.begin_move(b"k", 2)
-    start = {"from": cursor_to_pb(Cursor(DATA)), "shard": shard, "epoch": epoch}
-    request = pb.PullRequest(gid=1, joined=1, can_finish=True, level=5, table_pages=1, **start)
-    with mock.patch.object(groups.machine(1).engine, "table_writer", return_value=writer):
-        asyncio.run(source.pull_table(groups.machine(1), request, DEFAULT_OPTIONS, lambda: None))
-    writer.add.assert_called_once_with({b"dk": b"value"})
 
 
 def test_the_write_of_an_undecided_transaction_may_imitate_a_header():

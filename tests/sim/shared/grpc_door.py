@@ -411,6 +411,5 @@ def _page_reads(
             raise WrongReply(f"a page of keys has values: {page.items}")
         return scanned(start, end, [(item.key, True) for item in page.items], None, reverse, "exists")
     values = scanned(start, end, [(item.key, item.value) for item in page.items], None, reverse, "get")
-    # kv.proto: a version is not set "below feature level 6", as in a group that has just started.
-    versions = [Operation("version", item.key, result=item.version) for item in page.items if item.version]
+    versions = [Operation("version", item.key, result=item.version) for item in page.items]
     return values + versions
