@@ -264,3 +264,19 @@ def test_a_seed_of_the_soak():
     counts = users_soak.run_seed(1)
     assert counts["calls without permission"] and counts["innocent writes"]
     assert all(counts[f"allowed {method}"] for method in (*users_soak.READS, "kv.write"))
+
+
+@secured
+async def test_a_group_that_has_missed_a_removal_fetches_the_users_when_it_joins(world):
+    leaver, innocent = await prepare(world)
+    await world.start_group(2)
+    await asyncio.sleep(3)
+    cut_off(world, 2)
+    assert await remove(world), "the controllers do not know that group"
+    await asyncio.sleep(1)
+    world.network.heal()
+    await world.join(2)
+    await world.move((await world.config()).lookup(KEY).id, 2)
+    while await reads(innocent, await world.leader(2)) != [b"value"] * 2:
+        await asyncio.sleep(0.1)
+    assert await reads(leaver, await world.leader(2)) == [None] * 2

@@ -93,6 +93,7 @@ class LeaderTasks:
         self._fetcher = ShardFetcher(
             replica, machine, self._peers, self._tracker, pacer, options, self._back_off, time
         )
+        self.refresh_users: Callable[[], Awaitable[None]] | None = None
         self.gate = RecoveryGate(replica)
         self.peer_recoveries = PeerRecoveries()
         self.reconciler = Reconciler(
@@ -242,6 +243,10 @@ class LeaderTasks:
                 await self._replica.propose(commands.claimed(incarnation, 0, error.num))
             await self._controller.changes(error.num, self._options.config_poll_seconds, CALL_SECONDS, limit=1)
         else:
+            if self.refresh_users is not None:
+                # No removal of a user has waited for this group before its join. The followers learn of the
+                # newer users with the entry below (`access/peer_users.py`).
+                await self.refresh_users()
             if not self._time.has_voted:  # The controllers may have been down at the last poll.
                 await self._time.wait_for_poll()
             if self._machine.level < granted.group_level:
