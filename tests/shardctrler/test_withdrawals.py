@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 from datetime import UTC, datetime
+from pathlib import Path
 from time import time
 from types import SimpleNamespace
 from unittest import mock
@@ -33,6 +34,7 @@ from shardkv.wire.status import Certificates, ReplicaStatus
 from tests.shardctrler.sample_messages import request
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
 
@@ -281,6 +283,17 @@ async def test_a_certificate_is_revoked_with_the_last_node_that_uses_it(world):
         await asyncio.sleep(10)
         assert await decommission(world, world.nodes[4]) == Node.ENDED
         assert list(cluster.accounts.revoked) == [(4).to_bytes(16)]
+
+
+@pytest.mark.costly
+@with_nodes(slots=(1, 1, 1, 1))
+async def test_a_decommission_warns_if_no_directory_records_its_revocation(world):
+    certify(world.nodes, 1, 2, 3, 4)
+    await world.rest()
+    tls = SimpleNamespace(ca=Path("/nonexistent/ca.pem"))
+    with Cluster(world, has_secret=False), mock.patch("shardkv.cli.commands.nodes.find_tls", return_value=tls):
+        result = await Console(world).type("admin", "node", "decommission", world.nodes[3].address, "--wait")
+    assert "its certificate is revoked" in result.stdout and "a new node accepts" in result.stderr
 
 
 @pytest.mark.costly
