@@ -278,10 +278,11 @@ class Revoker:
         request, earlier = request_for(choice, already_revoked, self._force)
         # A caller that revokes its own certificate can send nothing afterwards.
         is_last_call = any(each.id == _own_certificate(tls) for each in request.certificates)
-        failures = await self._end_tokens(session, timeout) if is_last_call else []
+        ends_tokens_first = is_last_call and not await self._is_lockout(session, request, timeout)
+        failures = await self._end_tokens(session, timeout) if ends_tokens_first else []
         if warning := await send_revocations(session.controller, request, tls, timeout):
             warn(warning)
-        if not is_last_call:
+        if not ends_tokens_first:
             failures = await self._end_tokens(session, timeout)
         revoked = [*map(from_description, listed), *request.certificates]
         if warning := remember_revocations([*self._paths, tls.ca], revoked):
@@ -289,6 +290,13 @@ class Revoker:
         if failures:
             raise not_enforced(f"the certificates and tokens are revoked, but {failures[0]}")
         return [describe_revocation(each) for each in request.certificates], earlier
+
+    async def _is_lockout(self, session: Session, request: pb.Revoke, timeout: float) -> bool:
+        """Whether the controllers will refuse to lock out the last admin, who must then keep its token too."""
+        accounts = await session.controller.users(timeout)
+        admins = {user["name"] for user in accounts["users"] if user["role"] == Role.ADMIN.value}
+        is_guarded = accounts["enabled"] and not request.force
+        return bool(is_guarded and admins.intersection(self._users) and admins.isdisjoint(request.certified))
 
     async def _end_tokens(self, session: Session, timeout: float) -> list[str]:
         """End the named users' tokens, except after a renewal. Returns the controllers' warnings."""

@@ -88,6 +88,8 @@ def test_a_later_user_of_a_name_needs_a_new_certificate_and_a_revocation_ends_th
         assert not ask(root, *by_token).returncode
         assert not run(root, *revoke).returncode
         assert ask(root, *by_token).returncode
+        lockout = run(root, "admin", "revoke", str(pki), "--for-user", "root")
+        assert "no admin would have a certificate" in lockout.stderr, "so it must keep its token too"
         users = json.loads(run(root, "admin", "user", "list", "-o", "json").stdout)["users"]
         assert [each["token"] for each in users] == [False, True]
         assert len(json.loads((pki / "revoked.json").read_text())) == 2
