@@ -110,6 +110,10 @@ class Accounts:
         object.__setattr__(self, "removed_ms", {name: at_ms for at_ms, name in removals})
         object.__setattr__(self, "withdrawn_secrets", secrets)
 
+    def revoked_certificates(self) -> set[bytes]:
+        """The ids of those revocations that name a single certificate."""
+        return {id for id, each in self.revoked.items() if is_certificate(each)}
+
     def secrets_of(self, holder: str) -> set[bytes]:
         """The ids of the secrets that were withdrawn because `holder` may know them."""
         return {id for each in self.revoked.values() if each.secret_holder == holder for id in each.secret_ids}

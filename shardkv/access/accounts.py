@@ -140,4 +140,4 @@ class AccountsFollower:
     @property
     def revoked(self) -> Collection[bytes]:
         """The ids of the revoked certificates. There are none without a copy."""
-        return self.accounts.revoked if self.accounts is not None else ()
+        return self.accounts.revoked_certificates() if self.accounts is not None else ()

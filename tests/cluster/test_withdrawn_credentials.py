@@ -93,3 +93,6 @@ def test_a_later_user_of_a_name_needs_a_new_certificate_and_a_revocation_ends_th
         users = json.loads(run(root, "admin", "user", "list", "-o", "json").stdout)["users"]
         assert [each["token"] for each in users] == [False, True]
         assert len(json.loads((pki / "revoked.json").read_text())) == 2
+        status = json.loads(run(root, "status", "-o", "json").stdout)
+        replicas = [*status["controllers"].values(), *status["groups"]["1"].values()]
+        assert [each["revoked_certificates"] for each in replicas] == [2, 2], "the removal of ann is none"

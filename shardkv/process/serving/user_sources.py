@@ -75,7 +75,7 @@ class ControllerUsers:
         self._last_seen = server.machine.accounts  # Each change replaces this object.
         self._has_changed = asyncio.Event()
         revoke(self._copy.revoked)
-        revoke(self._last_seen.revoked)
+        revoke(self._last_seen.revoked_certificates())
         server.replica.on_ready.append(self._on_state_change)
         self.authorizer = AccessControl(
             self._accounts,
@@ -100,7 +100,7 @@ class ControllerUsers:
         accounts = self._server.machine.accounts
         if accounts is not self._last_seen:
             self._last_seen = accounts
-            self._revoke(accounts.revoked)
+            self._revoke(accounts.revoked_certificates())
             self._has_changed.set()
             self._on_change()
 
