@@ -88,6 +88,17 @@ async def test_a_new_group_or_disk_of_an_upgraded_cluster_stays_at_the_floor(wor
     assert await settled_levels(world) == running_levels(world, 2) == {FLOOR}
 
 
+@in_empty_world()
+async def test_new_controllers_do_not_raise_the_groups_that_they_take_over(world: World) -> None:
+    with supporting(FLOOR):
+        await world.join(1)
+        await world.clerk().put("key", "value")
+    await world.lose_group(0)
+    assert (await Console(world).type("admin", "rebuild-map", "--yes")).exit_code == 0
+    await world.settle()
+    assert await settled_levels(world) == {FLOOR}
+
+
 @pytest.mark.parametrize("level", cases([4, 0, 12], fast=1))
 def test_an_old_group_rises_to_the_floor_although_a_member_is_dead(level: int) -> None:
     @in_empty_world()

@@ -231,7 +231,7 @@ class LeaderTasks:
 
         After a rejection, this waits for another configuration. The incarnation is in this group's log before
         the join is claimed, and the claim is in the controllers' log before it is in this group's. So the next
-        leader finds the same result, or repeats the claim. The group also adopts the cluster's feature level.
+        leader finds the same result, or repeats the claim. A new group also adopts the cluster's level.
         """
         gid, incarnation = self._machine.gid, self._machine.incarnation
         try:
@@ -249,7 +249,9 @@ class LeaderTasks:
                 await self.refresh_users()
             if not self._time.has_voted:  # The controllers may have been down at the last poll.
                 await self._time.wait_for_poll()
-            if self._machine.level < granted.group_level:
+            # A group that joins again, as all do in `rebuild-map`, waits for the controllers' hour and hold.
+            is_new = not self._machine.ownership.joins[0]
+            if is_new and self._machine.level < granted.group_level:
                 # If an older member rules this out, the group joins anyway, and the controllers raise it later.
                 await self._levels.rise(granted.group_level, may_skip=True)
             await self._replica.propose(commands.claimed(incarnation, granted.num))
