@@ -234,7 +234,6 @@ class Lease:
 
     def __init__(self, request: LockRequest, key: bytes, on_lost: OnLost, caller: Caller) -> None:
         self.request, self.key, self.on_lost, self.caller = request, key, on_lost, caller
-        # When the clerk began to reacquire this key without a break. None if a queue ensures fairness.
         self.fence = 0
         self.is_owned = False
         self.valid_until = self.renew_at = 0.0  # Both are times of `boot_time`.
@@ -548,7 +547,6 @@ class LeaseKeepAlive:
         if self._locks.get(lease.key) is lease:
             del self._locks[lease.key]
         was_owned, lease.is_owned = lease.is_owned, False
-
         return self._release(lease) if was_owned else None
 
     def renew_due(self, now: float) -> float | None:

@@ -99,7 +99,7 @@ class AsyncSnapshots(AsyncDriver):
         return AsyncSnapshot(self, await self._on_loop(take), pins)
 
     async def _take_snapshot_until(self, ranges: KeyRanges, deadline: float) -> AsyncSnapshot:
-        """Take an optional snapshot as one step of a call. Its reads and its `close` inherit the deadline."""
+        """Take a snapshot as one step of a call. Its reads and its `close` inherit the deadline."""
         snapshot = await self._take_snapshot(ranges, self._remaining(deadline))
         snapshot._final_deadline = deadline
         return snapshot

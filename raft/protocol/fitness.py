@@ -9,7 +9,6 @@ Each follower reports its handicaps in its replies. Leadership moves only to a s
 stays where it is if all have the same handicaps. A handicap never prevents a replica from voting or from
 leading, because it may be the only one that can win an election. A replica that is closed to clients merely
 campaigns after the others (`elections.py`).
-
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ the next write looks like a jump of the clock, which postpones all expiry. A gro
 would thus keep its sessions for ever.
 
 So while a quiet group has sessions, its leader logs commands that do nothing but carry the time. Only time that
-has really passed arrives in such steps. A real jump is still a single step, and still postpones expiry. The
-state machines use commands that older replicas know, so this needs no feature level of its own.
+has really passed arrives in such steps. A real jump is still a single step, and still postpones expiry.
 """
 
 from __future__ import annotations

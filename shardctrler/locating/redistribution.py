@@ -108,8 +108,8 @@ class Redistributor:
         return await self._commit_moves(change, user)
 
     async def _commit_moves(self, change: Change, user: str) -> bool:
-        """The command is a `Loss` in which no group is lost, which is the only one with which older releases
-        apply an arbitrary change. It is rejected if the map changes first, so it needs no session.
+        """The command is a `Loss` in which no group is lost, which is the only one that applies an arbitrary
+        change. It is rejected if the map changes first, so it needs no session.
         """
         loss = pb.Loss(num=self.machine.config.num, change=change_to_pb(change))
         reply = await self.replica.propose(pb.AdminRequest(loss=loss, user=user).SerializeToString())

@@ -15,13 +15,12 @@ from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.levels import assess_rise, format_blockers
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import NO_CHANGES, AdminRefused
-from shardkv.shardctrler.machine import LEVEL as CONTROLLER_LEVEL
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.upgrades.hold import hold_request
-from shardkv.wire.calls import Code, Reason, Rejection
+from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.status import Statuses
-from shardkv.wire.upgrades import UPGRADE_FIRST
+from shardkv.wire.upgrades import with_upgrade_hint
 
 BLOCKED_ADVICE = "If a process is older, upgrade it. If it is down, start or replace it"
 
@@ -98,7 +97,4 @@ async def _request_level(session: Session, gid: int, replicas: Statuses, timeout
     if result.code in (Code.NOT_LEADER, Code.RETRY, Code.STOPPED):
         raise Failed(f"{unknown}, because its leader is changing: repeat the command", UNREACHABLE)
     rejection = Rejection.parse(result.code, result.detail)
-    is_older_controller = gid == CONTROLLERS and status.knows_level < CONTROLLER_LEVEL
-    if rejection.reason is Reason.UNKNOWN_METHOD or is_older_controller:
-        rejection = Rejection(f"its leader at {leader} runs an older version: {UPGRADE_FIRST}")
-    raise Failed(f"{group_name(gid)} keeps its level: {rejection}")
+    raise Failed(f"{group_name(gid)} keeps its level: {with_upgrade_hint(str(rejection))}")

@@ -215,10 +215,7 @@ def _lock_stopped(survivor: _Survivor, locks: ExitStack) -> RealDirectory:
     try:
         return _lock(survivor.data, locks)
     except DirectoryInUse as error:
-        raise Failed(
-            f"{survivor.data} is in use: stop its node, and repeat the command. Only a running node of release "
-            "0.9 or later stops a replica for this command"
-        ) from error
+        raise Failed(f"{survivor.data} is in use: stop its node, and repeat the command") from error
 
 
 async def _pause(survivors: Sequence[_Survivor], locks: ExitStack) -> dict[Path, RealDirectory]:

@@ -130,7 +130,7 @@ def _find_readiness(address: str, timeout: float, load_tls: TlsLoader) -> str:
 def _probe_locally(address: str, timeout: float, request: bytes) -> bytes:
     """Send a request without TLS, and return the reply. Raises NoReply.
 
-    The result is empty if the server is on another machine, or if it rejects the request, as 0.9 may.
+    The result is empty if the server is on another machine, or if it rejects the request.
     """
     try:
         with _connect(address, timeout, None, []) as connection:

@@ -13,13 +13,12 @@ A replica's directory has these files. `docs/formats.md` lists the versions of t
     rocks/TRIAL                 the free space with which a compaction was tried that may not fit
     accounts, audit.log         the copy of the users and revocations, and the audit log
     oldest-member               unused; releases up to 0.17 may have left it
-                                than the replica's own
     archived                    empty; the group has had an archiver
     controllers                 the controllers' addresses, if they differ from `--controllers`
     damaged, *.damaged          the record of corruption, and quarantined files until the repair ends
     recovered-members           a copy of the membership, once `recover` has run on the group
     abandoned, reinstated       empty; the node has stopped this replica after a recovery, and an operator has
-                                overridden that (versions up to 0.9 ignore both)
+                                overridden that
 
 A node's directory has its own `accounts` and `audit.log`, and these:
 

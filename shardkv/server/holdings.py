@@ -77,7 +77,7 @@ def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -
         config_num=ownership.config_num,
         last_shard=ownership.last_shard,
         busy=any(descriptor.restore_lock is not None for descriptor in ownership.descriptors.values()),
-        knows_level=LEVEL,
+        knows_level=LEVEL,  # Only controllers of 0.17 read this and `level`. Delete in 0.19.
         first_join=ownership.joins[0],
         held=_held_shards(ownership, projection),
         stuck_shards=sorted(projection.stuck),

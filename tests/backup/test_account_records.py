@@ -27,7 +27,7 @@ from tests.sim.world import World, in_world
 
 
 class Controllers(Cluster):
-    """They have accounts, and export no claims, like those of 0.8."""
+    """They have accounts, and export them with their claims."""
 
     def __init__(self):
         super().__init__(single_group_log())
@@ -44,7 +44,8 @@ class Controllers(Cluster):
 
     async def export_state(self, who, timeout):
         self.exports += 1
-        config = {"num": 1, "groups": [{"gid": 1, "addresses": ["a:1"]}]}
+        claims = [{"gid": gid, "incarnation": incarnation} for gid, incarnation in self.claims]
+        config = {"num": 1, "groups": [{"gid": 1, "addresses": ["a:1"]}], "claims": claims}
         return pb.ExportedState(format=1, accounts=self.accounts.encode(), config=config).SerializeToString()
 
     async def change(self, request, timeout):

@@ -7,7 +7,7 @@ The write is a put, a put with a TTL, or a delete. The status is `CAS_FAILED` if
 and `NOT_FOUND` for a delete whose condition holds for an absent key. A transaction states such a condition as
 the fingerprint of an expectation.
 
-Both need a frame of `KEY_VERSIONS_VERSION`, because an older server would take that fingerprint for a value.
+Both need a frame of `KEY_VERSIONS_VERSION`.
 `shardkv/state/values.py` describes how versions are assigned.
 
 A transaction can also expect that a key is untouched since a *position* (`shardkv/state/touches.py`). No value

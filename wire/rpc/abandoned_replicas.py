@@ -3,7 +3,7 @@
 After `shardkv recover`, the old majority may return as a second cluster with the same name and founding id. So
 a server that knows abandoned replicas *announces* them in a message before its first reply. The client
 remembers them for as long as it runs, and rejects their handshakes. That needs nothing of the old servers but
-the identity in their welcome, so it works with every release. Released clients ignore the message.
+the identity in their welcome.
 
 An operator may give up the recovered cluster, and *reinstate* the old replicas. These say so in their welcome.
 A client that has met one of them ignores each announcement that names it, which comes from the former survivor.

@@ -204,10 +204,6 @@ class AccountRecorder:
     async def _record(self, cluster: str, timeout: float) -> bool:
         """Returns whether the store now has the current accounts."""
         accounts, config = _decode_state(await self._controller.export_state(self._find_login(), timeout))
-        config.claims.extend(
-            pb.Claim(gid=gid, incarnation=incarnation)
-            for gid, incarnation in await self._controller.incarnations(timeout)  # 0.8 exports no claims.
-        )
         groups = claimed_groups(config)
         if not groups:
             # Controllers that have lost their disks have no users until the map is rebuilt. That is no removal.

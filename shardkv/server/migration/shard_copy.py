@@ -27,7 +27,7 @@ class ShardCopy:
         self.progress = CopyProgress(now)
         self.pipeline = ChunkPipeline()
         self.table_sizer = TableSizer()  # It limits the size of tables by how long their commits take.
-        self.write_rate = CounterRate(0.0)  # The clients' writes to the shard, which 0.10 does not report.
+        self.write_rate = CounterRate(0.0)  # The clients' writes to the shard.
         self.received_at = now()  # When the latest reply of the source arrived.
         self.pull_seconds = 0.0  # How long the latest pull took.
         self.pulled_pages = 1  # How many pages the latest pull was allowed to have.
