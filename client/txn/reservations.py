@@ -14,14 +14,14 @@ order of the calls, provided that the writes that were called before the transac
 A *wide* transaction, which has more than `MAX_KEYS` keys or ranges, reserves ranges that cover its keys
 (`covers.py`). Its rivals rarely lose to it, so they do not queue, and it always requests a guard.
 
-Reservations only affect liveness. If a server is too old or denies one, the transaction backs off instead.
+Reservations only affect liveness. If a server denies one, the transaction backs off instead.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
@@ -54,6 +54,7 @@ from shardkv.wire.kv.reservations import (
     unpack_reply,
 )
 from shardkv.wire.kv.transactions import Body
+from shardkv.wire.kv.watches import Span
 from shardkv.wire.rpc.retries import CallResult, Retries
 from shardkv.wire.util.tasks import resolve
 
@@ -83,6 +84,14 @@ class Footprint(NamedTuple):
     def hot_keys(self) -> Iterator[bytes]:
         """The keys by which similar transactions are recognized. One that is only read is rarely hot."""
         return filter(None, chain(self.writes, [self.lost_at], *self.ranges))
+
+    def widened_to(self, spans: Sequence[Span]) -> Footprint:
+        """A footprint with each span in place of the ranges within it. The spans must have ends."""
+        ranges = set(self.ranges)
+        for start, end in spans:
+            parts = {each for each in ranges if inside(each[0], start, end) and b"" < each[1] <= end}
+            ranges = ranges - parts | {(start, end)} if parts else ranges
+        return self._replace(ranges=tuple(sorted(ranges)))
 
     @property
     def contended_key(self) -> bytes:

@@ -22,6 +22,7 @@ from tests.sim import contention, loop
 from tests.sim.cluster.hosts import group_handler
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, started_world
 from tests.sim.loop import world_time
+from tests.sim.world import in_world
 
 
 @pytest.mark.costly
@@ -82,9 +83,12 @@ async def test_an_expectation_that_keeps_holding_does_not_starve_a_transaction(w
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("reverse", [False, True])
-def test_workers_take_the_first_job_in_turns(reverse):
-    @in_small_world
+def test_workers_take_the_first_job_in_turns(reverse, seed):
+    """With some seeds, one worker never loses, and so does not queue until a guard has stopped it."""
+
+    @in_world(controllers=1, replicas=1, shards=2, seed=seed)
     async def scenario(world):
         clerks, taken, runs = [world.clerk() for _ in range(8)], [], 0
         await asyncio.gather(*(clerks[0].put(b"job/%02d" % number, b"") for number in range(60)))
