@@ -90,8 +90,13 @@ class Judge:
         assert "up" not in named or cluster.kind is Kind.LOCAL, f"`up` would start another cluster: {message}"
         named -= {"status", "up"}
         if refusal.is_partial:
-            (line,) = named
-            self._after_repair.append((row, lambda _: cluster.run(line)))
+            assert not named, f"the controllers should finish this by themselves: {message}"
+
+            def is_renewed() -> bool:
+                return "withdrawn_secret" not in cluster.run("status -o json")
+
+            assert not is_renewed(), "`status` does not show that the old secret still works"
+            self._after_repair.append((row, lambda _: cluster.until(is_renewed)))
             return
         for line in named:
             cluster.run(line)

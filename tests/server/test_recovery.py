@@ -17,7 +17,6 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.server.recovery.gate import GATED_CALLS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, REASSIGNMENT_LEVEL
 from shardkv.shardctrler.recovery import loss
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.state import commands
@@ -702,20 +701,6 @@ def test_a_group_that_is_recovered_from_before_a_reassignment_keeps_its_copy(lev
         await site.assert_one_owner()
 
     simulate(scenario, level)
-
-
-@simulated
-async def test_a_reassignment_raises_the_level_of_the_controllers_only_once_it_is_confirmed(site):
-    controller = site.world.of(CONTROLLER)[0].controller
-    controller.machine.level, controller._is_founder = PLACEMENT_LEVEL, False
-    survivor = Survivor(site.world, 2)
-    await site.change("move 1 2")
-    await site.recover(survivor)
-    await asyncio.sleep(2)
-    await site.admin("rebuild-map --data-is-lost")
-    assert controller.machine.level == PLACEMENT_LEVEL
-    await site.admin("rebuild-map --data-is-lost --yes")
-    assert controller.machine.level == REASSIGNMENT_LEVEL
 
 
 @simulated

@@ -289,17 +289,22 @@ async def test_busy_replicas_with_fast_disks_apply_few_writes_that_have_timed_ou
 @in_world(**ONE_GROUP, seed=2)
 async def test_the_base_latency_lasts_while_admitted_writes_are_applied(world: World) -> None:
     """The leader syncs nothing meanwhile. Clerks would take the loss of the estimate for a long queue."""
-    leader, clerks = await world.leader(1), [world.clerk(timeout=10.0) for _ in range(10)]
+    leader, clerks = await world.leader(1), [world.clerk(timeout=10.0) for _ in range(50)]
     await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
     set_syncs(world.of(1), 0.5)
     work_slowly(leader, 10)
     leader.raft.applier.prepare = lambda entries: (1, None)  # The leader does not learn what a write costs.
     backlog, puts = leader.group._writes._backlog, []
-    for number in range(50):
-        puts.append(asyncio.create_task(clerks[number % len(clerks)].put(b"%d" % number, b"v")))
+    for number, clerk in enumerate(clerks):
+        puts.append(asyncio.create_task(clerk.put(b"%d" % number, b"v")))
         await asyncio.sleep(0.006)
-    await asyncio.sleep(4.0)
-    assert backlog.waiting_bytes and 0.7 < backlog.base_latency <= 1.1
+    await asyncio.sleep(1.0)
+    has_outlasted_waits = False
+    while backlog.waiting_bytes:
+        assert 0.7 < backlog.base_latency <= 1.1
+        has_outlasted_waits |= not leader.raft.waits.sync.high(asyncio.get_running_loop().time())
+        await asyncio.sleep(0.01)
+    assert has_outlasted_waits
     await asyncio.gather(*puts)
     await asyncio.sleep(3.0)
     assert not backlog.base_latency

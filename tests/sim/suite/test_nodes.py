@@ -264,12 +264,15 @@ async def test_a_lost_directory_is_replaced_under_a_new_number(world):
 
 @with_nodes(slots=(2, 2, 2))
 async def test_a_departed_group_is_deleted_only_after_its_archiver_and_unless_it_was_forced(world):
-    async def read_log(after):
-        request = kv.LogRequest(after=after, barrier=True).SerializeToString()
-        await world._dialer.call(world.running(2)[0].address, "kv.log", request, 5)
+    async def read_log(archived_index):
+        replica = world.running(2)[0]
+        incarnation = world.of(2)[0].raft.machine.incarnation
+        lease = kv.ArchiverLease(archiver=1, incarnation=incarnation, archived_index=archived_index)
+        request = kv.LogRequest(after=MAX_INDEX, barrier=True, lease=lease).SerializeToString()
+        await world._dialer.call(replica.address, "kv.log", request, 5)
 
     values = await fill(world)
-    await read_log(MAX_INDEX)
+    await read_log(0)
     await world.leave(2)
     await asyncio.sleep(5)
     assert "an archiver has not read all of its log" in (await world.listing()).waits[0]
