@@ -219,8 +219,8 @@ class WatchMode(NamedTuple):
 
     wants_previous: bool = False
     may_reset: bool = True  # Otherwise the watch ends with ChangesLost instead of listing a range again.
-    # A follower learns of a commit only from the leader's next message, which can take a heartbeat interval.
-    # A watch that must not wait for that begins at the presumed leader. The others spread over all replicas.
+    # A follower learns of a commit one message later than the leader. A watch that should not wait for that
+    # begins at the presumed leader. The others spread over all replicas.
     prefers_leader: bool = False
 
 

@@ -36,6 +36,7 @@ class PeerHealth:
     is_only_low: bool = False
     state_lost: bool = False
     closed_to_clients: bool = False
+    awaits_commits: bool = False
     delay: float = 0.0
     delay_is_remembered: bool = False
 
@@ -67,6 +68,7 @@ class PeerHealth:
         self.state_lost = reply.state_lost
         if reply.success:
             self.closed_to_clients = reply.closed_to_clients
+            self.awaits_commits = reply.awaits_commits
             # A reply that has waited for a slow sync was overtaken by later ones, and its delay is outdated.
             if reply.read_seq >= newest_seq:
                 self.is_only_low = reply.is_only_low

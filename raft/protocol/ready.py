@@ -67,6 +67,7 @@ class DriverHealth:
     low_on_space: bool = False  # Our disk is at `Space.LOW` or `Space.FULL`.
     drops_entries: bool = False  # Our disk is at `Space.FULL`.
     closed_to_clients: bool = False  # Clients cannot connect (`fitness.py`).
+    awaits_commits: bool = False  # Clients wait for entries to be applied here, so the leader should not delay.
     # The driver calls `Raft.hedge_read_round`, so a ReadIndex round may go to a quorum only.
     thrifty_reads: bool = False
     apply_is_paused: bool = False  # While this is set, no `Ready` has committed entries.

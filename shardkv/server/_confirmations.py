@@ -9,12 +9,15 @@ A clerk takes a *plain* update, which has a cursor and no new segments, as a con
 
 No replica can prove the second condition alone. A follower or a learner may lag although it makes progress, and
 a leader may be deposed, or slow to apply. To deliver changes without a confirmation, an update names its own
-segment as a new one, which clerks of every release understand.
+segment as a new one.
 
-If a barrier takes long, as at a follower far from its leader, waiting for it would delay changes, and would end
-many idle polls at once. Such a replica passes its barriers in the background, and sends *backdated* updates.
-They confirm the watch as of the start of the last barrier that it has passed, and state how long ago that was.
-Clerks before 0.17 take them for unconfirmed ones, and poll again without a wait, which takes a barrier.
+A *backdated* update confirms the watch as of the start of the last barrier that the replica has passed, and
+states how long ago that was. It is used in two cases:
+
+- A change ends a poll's wait. No barrier delays it. If the last one is too old, the update confirms nothing, so
+  the clerk polls again without a wait, which takes a barrier.
+- Barriers take long, as at a follower far from its leader. Waiting for one would end many idle polls at once,
+  so such a replica passes its barriers in the background.
 """
 
 from __future__ import annotations
@@ -131,14 +134,17 @@ class Confirmations:
         self._is_barrier_slow = platform.boot_time() - began > SLOW_BARRIER_SECONDS
         return True
 
-    def backdating_ms(self, max_age_seconds: float) -> int:
-        """By how much a reply is to be backdated, or 0 if it must wait for a barrier. Renews the proof."""
+    def proof_age_ms(self, max_age_seconds: float) -> int:
+        """The age of the last barrier, rounded up, or 0 if it is older than that."""
         age_seconds = platform.boot_time() - self._proved_at
-        if not self._is_barrier_slow or age_seconds > max_age_seconds:
-            return 0
-        if self._renewal is None or self._renewal.done():
+        return 0 if age_seconds > max_age_seconds else AGE_STEP_MS * ceil(1000 * age_seconds / AGE_STEP_MS)
+
+    def backdating_ms(self, max_age_seconds: float) -> int:
+        """Like `proof_age_ms` if barriers are slow, and otherwise 0. Renews the proof in the background."""
+        age_ms = self.proof_age_ms(max_age_seconds) if self._is_barrier_slow else 0
+        if age_ms and (self._renewal is None or self._renewal.done()):
             self._renewal = asyncio.create_task(self.catch_up())
-        return AGE_STEP_MS * ceil(1000 * age_seconds / AGE_STEP_MS)
+        return age_ms
 
     def backdated(self, segment: WatchSegment, update: WatchUpdate, age_ms: int) -> WatchUpdate:
         """An update with the same changes that confirms the segment as of that long ago, if it may."""

@@ -5,10 +5,10 @@ cursor: the position up to which the watcher has seen the changes. If there is n
 replica can serve a poll, and needs no state for a watcher between two polls. A reply also confirms that the
 watcher is current, if the replica can prove that (`_confirmations.py`).
 
-While polls wait, the replica periodically scans its new changes, once for all of them. It replies to a limited
-number of polls per second, and to fewer if they have many ranges. Changes accumulate meanwhile, so many
-watchers of busy keys get larger replies instead of more replies. Watchers that follow the same ranges from the
-same position share one encoded reply.
+While polls wait, the replica scans its new changes, once for all of them. It does so at once, but limits the
+polls that it scans and replies to per second, and lowers that limit if they have many ranges. Changes
+accumulate meanwhile, so many watchers of busy keys get larger replies instead of more replies. Watchers that
+follow the same ranges from the same position share one encoded reply.
 
 A position that is older than the buffer is served from the change log (`state/change_log.py`), one page per
 poll. If that lacks the changes too, the replica first passes a read barrier, so that it has applied everything
@@ -54,8 +54,13 @@ MAX_WAITING_POLLS = 10_000  # The number of polls that may wait at one replica.
 MAX_RANGES = 100_000  # The number of ranges in one poll.
 # The limit on the changes in one reply, and on the cache of replies.
 REPLY_BYTES = 1 << 20
-SCAN_SECONDS = 0.02  # The minimum interval between two scans of the change buffer.
-POLLS_PER_BATCH = 40  # The number of polls that are woken per interval, which makes 2,000 per second.
+# Scans and replies are paced by these costs, which are several times the CPU time that they take.
+REPLY_SECONDS = 0.0005  # The cost of waking one poll, which allows 2,000 per second.
+SCAN_SECONDS = 0.000_015  # The cost of scanning for one poll.
+# One scan or one batch of replies costs about this much at most. So much may also be spent without a pause.
+BATCH_SECONDS = 0.02
+# A follower learns of commits at once until about this long after its last poll, which bridges the gaps.
+LINGER_SECONDS = 1.0
 RANGES_PER_POLL_COST = 3  # This many ranges cost as much time as one poll.
 
 
@@ -108,7 +113,9 @@ class WatchService(Service):
         # The buffer, and the index up to which it was last scanned.
         self._buffer = machine.change_buffer
         self._scanned_index = 0
-        self._timer: asyncio.TimerHandle | None = None  # It wakes the next batch of polls.
+        self._timer: asyncio.Handle | None = None  # It wakes the next batch of polls.
+        self._linger_timer: asyncio.Handle | None = None  # It exists while the replica awaits commits.
+        self._was_polled = False  # Whether a poll has begun or woken since that timer was set.
         # The cached replies, by their segments and by whether they have previous values.
         self._replies: dict[tuple[tuple[WatchSegment, ...], bool], SharedReply] = {}
         # The buffer and the index for which the cached replies are valid.
@@ -139,7 +146,7 @@ class WatchService(Service):
         return ReplicaStatus(watchers=self.waiting, watch_window_seconds=window_seconds)
 
     async def stop(self) -> None:
-        cancel(self._timer)
+        cancel(self._timer, self._linger_timer)
         self._confirmations.stop()
         for waiting in self.polls.values():
             waiting.wake(False)
@@ -158,32 +165,48 @@ class WatchService(Service):
             self._to_reject.discard(watcher)
             return reject(Code.RETRY, "this replica cannot follow its leader: watch at another one")
         self._end_wait(watcher)  # The watcher has given up on its earlier poll.
+        if self._linger_timer is None:
+            self._replica.await_commits(True)
+            self._linger_timer = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._check_linger)
+        self._was_polled = True
+        # A watcher needs a proof that lasts it for a good part of another wait.
+        # One that has asked for no wait needs a new proof, even if frozen keys extend its wait.
+        max_age = min(wait_seconds / 2, STALL_SECONDS)
+        has_waited = False
         while True:
             reply = await self._reply(segments, wants_previous, len(payload))
             if reply.is_final or reply.has_changes or clock() >= deadline:
-                # At its deadline, a watcher needs a proof that lasts it for a good part of another wait.
-                # One that has asked for no wait needs a new proof, even if frozen keys extend its wait.
                 is_early = wait_ms > 0 and clock() < deadline
-                max_age = inf if is_early else min(wait_seconds / 2, STALL_SECONDS)
-                if backdated := self._backdate(segments, reply, max_age):
-                    return backdated
+                if reply.needs_proof:
+                    if age_ms := self._confirmations.backdating_ms(inf if is_early else max_age):
+                        return self._backdate(segments, reply, age_ms)
+                    if is_early and has_waited:
+                        return self._backdate(segments, reply, self._confirmations.proof_age_ms(max_age))
                 return await self._confirm(watcher, segments, reply, wants_previous, len(payload))
             segments = reply.segments  # Advance the cursors past the changes that do not matter.
             position, may_wait = await self._wait(watcher, segments, deadline - clock())
+            has_waited = self._was_polled = True
             if position is not None:
                 segments = tuple([replace(segment, cursor=position) for segment in segments])
             if not may_wait:
                 deadline = 0.0  # The next iteration replies.
 
-    def _backdate(self, segments: Sequence[WatchSegment], reply: SharedReply, max_age: float) -> bytes | None:
-        """The backdated form of a reply that is due, if a barrier would be slow and the last one is recent."""
-        age_ms = self._confirmations.backdating_ms(max_age) if reply.needs_proof else 0
-        if age_ms and age_ms not in reply.backdated:
+    def _check_linger(self) -> None:
+        if self.polls or self._was_polled:
+            self._linger_timer = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._check_linger)
+        else:
+            self._linger_timer = None
+            self._replica.await_commits(False)
+        self._was_polled = False
+
+    def _backdate(self, segments: Sequence[WatchSegment], reply: SharedReply, age_ms: int) -> bytes:
+        """The form of a reply that confirms its segments as of that long ago, or with 0 not at all."""
+        if age_ms not in reply.backdated:
             pairs = zip(segments, reply.updates, strict=True)
             updates = [self._confirmations.backdated(segment, update, age_ms) for segment, update in pairs]
             reply.backdated[age_ms] = ok_reply(pack_updates(updates))
             self._replies_bytes += len(reply.encoded)
-        return reply.backdated.get(age_ms)
+        return reply.backdated[age_ms]
 
     async def _confirm(
         self,
@@ -264,25 +287,32 @@ class WatchService(Service):
             return
         buffer = self._machine.change_buffer
         if buffer is not self._buffer or buffer.last != self._scanned_index or self._replica.is_stalled:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_at(max(self._next_at, loop.time()), self._wake_batch)
+            self._schedule_batch()
+
+    def _schedule_batch(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._next_at <= loop.time():
+            self._timer = loop.call_soon(self._wake_batch)
+        else:
+            self._timer = loop.call_at(self._next_at, self._wake_batch)
 
     def _wake_batch(self) -> None:
         """Wake the next batch of due polls. If none are due, scan for new changes first."""
-        loop = asyncio.get_running_loop()
         self._timer = None
+        scan_cost = reply_cost = 0.0
         if not self._due:
             self._scan()
+            scan_cost = min(SCAN_SECONDS * len(self.polls), BATCH_SECONDS)
         may_wait = not self._replica.is_stalled
-        work = 0.0
-        while self._due and work < POLLS_PER_BATCH:
+        while self._due and reply_cost < BATCH_SECONDS:
             waiting = self._due.popleft()
             waiting.wake(may_wait)
-            work += 1 + len(waiting.ranges) / RANGES_PER_POLL_COST
-        # A batch that exceeded its share, because of a poll with many ranges, delays the next one accordingly.
-        self._next_at = loop.time() + SCAN_SECONDS * max(1.0, work / POLLS_PER_BATCH)
+            reply_cost += REPLY_SECONDS * (1 + len(waiting.ranges) / RANGES_PER_POLL_COST)
+        # This is a token bucket. A poll with many ranges can exceed a batch's share, and delays the next one.
+        full_since = asyncio.get_running_loop().time() - BATCH_SECONDS
+        self._next_at = max(self._next_at, full_since) + max(scan_cost, reply_cost)
         if self._due:
-            self._timer = loop.call_at(self._next_at, self._wake_batch)
+            self._schedule_batch()
         else:
             self.on_state_change()  # Entries may have been applied since the last scan.
 

@@ -52,6 +52,7 @@ def replica_double(**members):
         "membership": Membership.of({1: "replica:1"}),
         "disk_space": disk_space(),
         "check_serving": lambda: None,
+        "await_commits": lambda is_awaiting: None,
         "read_barrier": lambda: None,
         "guard_read": nullcontext,
     }

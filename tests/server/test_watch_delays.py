@@ -6,12 +6,16 @@ import asyncio
 from collections import Counter
 from dataclasses import replace
 from random import Random
+from statistics import median
 from unittest import mock
 
 import pytest
 
+from shardkv.client import Synced
+from shardkv.client.watches.manager import LONG_POLL_SECONDS
 from shardkv.raft.errors import NotLeader
 from shardkv.server._confirmations import is_plain
+from shardkv.server.watching import LINGER_SECONDS
 from shardkv.state.ownership import State
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.watches import (
@@ -98,7 +102,7 @@ def test_few_of_4000_idle_polls_end_at_one_instant(barrier_seconds):
         (0.04, 0, 1000, 0, 0.04),
         (0.06, 0, 1000, 100, 0),
         (0.21, 5, 1000, 5250, 0),
-        (0.21, 0, 0, 0, 0.21),  # This is how a clerk before 0.17 gets its confirmation.
+        (0.21, 0, 0, 0, 0.21),
     ],
 )
 def test_changes_wait_only_for_a_fast_barrier_or_one_that_is_due(
@@ -113,6 +117,51 @@ def test_changes_wait_only_for_a_fast_barrier_or_one_that_is_due(
         assert update.segments == ((replace(segment, cursor=update.cursor),) if age_ms else ())
 
     loop.run(scenario())
+
+
+@pytest.mark.parametrize(("quiet_seconds", "age_ms"), [(0.32, 400), (2, 0)])
+def test_a_change_ends_a_wait_without_a_barrier(quiet_seconds, age_ms):
+    async def scenario():
+        group, segment = await confirmed_segment(0.04)
+        waiting = asyncio.create_task(timed_poll(group, segment, 10_000))
+        await asyncio.sleep(quiet_seconds)
+        change(group)
+        group.watches.on_state_change()
+        update, waited = await waiting
+        assert len(update.changes) == 1 and not is_plain(update)
+        assert (update.proof_age_ms, waited) == (age_ms, quiet_seconds)
+
+    loop.run(scenario())
+
+
+@pytest.mark.parametrize("is_at_leader", [True, False])
+@pytest.mark.parametrize("pause_seconds", [0, 0.07, 3])
+def test_an_event_follows_its_put_at_once(is_at_leader, pause_seconds):
+    @in_world(groups=(1,), controllers=1, shards=1)
+    async def scenario(world):
+        leader = await world.leader(1)
+        replica = next(each for each in world.of(1) if (each is leader) == is_at_leader)
+        world.network.distance = lambda *ends: 0.002
+        clerk = world.clerk()
+        await clerk.get("a")
+        clerk._core._watches._first_replica = lambda *_: replica.address
+        async with clerk.watch("a", synced=True) as events:
+            while not isinstance(await events.next(), Synced):
+                pass
+            put_seconds, event_seconds = [], []
+            for number in range(8):
+                await asyncio.sleep(pause_seconds)
+                began, event = now(), asyncio.ensure_future(events.next())
+                event.add_done_callback(lambda _, began=began: event_seconds.append(now() - began))
+                await clerk.put("a", str(number))
+                put_seconds.append(now() - began)
+                assert (await event).value == b"%d" % number
+        assert median(event_seconds) <= median(put_seconds) + (0.001 if is_at_leader else 0.004)
+        assert max(event_seconds) <= 2 * max(put_seconds)
+        await asyncio.sleep(2.5 * LINGER_SECONDS + LONG_POLL_SECONDS)
+        assert not replica.group.replica.core.health.awaits_commits
+
+    scenario()
 
 
 @pytest.mark.parametrize(
@@ -179,7 +228,7 @@ def test_frozen_keys_get_no_backdated_confirmation():
 
 
 def test_a_poll_without_a_wait_gets_a_new_proof_although_it_also_has_frozen_keys():
-    """That is the only confirmation for a clerk before 0.17, and the one that `Synced` relies on."""
+    """`Synced` relies on that confirmation."""
 
     async def scenario():
         group = OneGroup(shards=2)
@@ -246,9 +295,8 @@ def test_a_follower_100_ms_away_delivers_changes_without_waiting_for_its_barrier
             return now() - written_at
 
         seconds = sorted(await asyncio.gather(*map(delivery_seconds, range(60))))
-        assert seconds[-3] <= 0.5
-        # At worst, the follower learns of a commit from a heartbeat (0.15 + 0.1 s) just after a reply. The next
-        # poll arrives 0.2 s later, and its reply takes 0.1 s.
-        assert seconds[-1] <= 0.56
+        # At worst, the follower learns of a commit (0.1 s) just after a reply. The next poll arrives 0.2 s
+        # later, and its reply takes 0.1 s.
+        assert seconds[-1] <= 0.41
 
     scenario()
