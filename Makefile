@@ -22,7 +22,7 @@ PROTOS := $(wildcard proto/*/*.proto)
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up help run venv pins test test-slow test-release test-quick lint unit proto proto-check sim-soak sim-reach ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
+.PHONY: up help run venv pins test test-slow test-release test-quick lint unit proto proto-check sim-soak sim-reach ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-wide bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -268,6 +268,12 @@ bench-vs-etcd: venv
 	  apt-get update -qq; for each in $$missing; do apt-get install -y -qq --no-install-recommends $$each || true; done; fi
 	$(BIN)/python -m bench.vs_etcd --rounds $(ROUNDS)
 
+## Time each feature through each interface, beside etcd or another baseline.
+# It takes about ten minutes. It uses etcd if `etcd` and `etcdctl` are on the PATH. `make bench-wide WIDE="HEAD .
+# --everyday"` passes revisions and options on; `python -m bench.wide --help` lists them.
+bench-wide: venv
+	$(BIN)/python -m bench.wide $(WIDE)
+
 BEFORE ?= HEAD
 ## Compare the speed and CPU time of the commit BEFORE and the working tree.
 bench-pairs: venv
@@ -276,12 +282,13 @@ bench-pairs: venv
 LAST_RELEASE ?= $(shell $(BIN)/python -m tests.compat.releases)
 ## Fail if the working tree is slower than the last release, or collapses.
 # An operation may need up to 15% more CPU, at the servers and at the clerk. An application's pattern must keep half
-# of its rate, and half of its peak under more callers. Only the recipe expands LAST_RELEASE, so the environment
-# exists by then.
+# of its rate, and half of its peak under more callers. A lone caller's job may take up to 1.5 times as long. Only
+# the recipe expands LAST_RELEASE, so the environment exists by then.
 bench-guard: venv
 	$(BIN)/python -m bench.pairs $(LAST_RELEASE) --guard 15
 	$(BIN)/python -m bench.clerks $(LAST_RELEASE) --guard 15
 	$(BIN)/python -m bench.patterns $(LAST_RELEASE) . --guard
+	$(BIN)/python -m bench.wide $(LAST_RELEASE) . --guard --no-etcd --rounds 1
 
 ## Measure millions of keys, restarts, YCSB, a large map and an idle cluster.
 # It takes about 15 minutes.

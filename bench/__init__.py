@@ -6,6 +6,7 @@ command line (`command.py`), the isolation from the shell's settings (`isolation
 
     Two revisions   `pairs.py` compares the servers' CPU per operation, and `clerks.py` the clerk's. Their load
                     comes from `pair_load.py` and `clerk_load.py`. `put_cost.py` counts the work of one put.
+    Every feature   `wide/` times one caller's jobs through each interface, on any revisions and on etcd.
     Applications    `patterns/` runs rate limiters, locks and the like with up to thousands of callers, on any
                     revisions and on Redis.
     Other stores    `vs_etcd/` compares with etcd and others, `redis_proxy.py` with Redis, and

@@ -14,6 +14,7 @@ from typing import NoReturn
 from bench.isolation import enter_empty_directory, ignore_callers_variables
 
 ROOT = Path(__file__).resolve().parent.parent
+WORKING_TREE = "."
 
 
 class Command(argparse.ArgumentParser):
@@ -94,3 +95,22 @@ def revision(text: str) -> str:
     if subprocess.run(command, cwd=ROOT, capture_output=True, timeout=60, check=False).returncode:
         raise argparse.ArgumentTypeError(f"Git knows no revision {text!r}")
     return text
+
+
+def add_revisions(parser: Command) -> None:
+    """Add the arguments of a benchmark in which any number of revisions take turns."""
+    parser.add_argument(
+        "revisions",
+        nargs="*",
+        type=lambda text: text if text == WORKING_TREE else revision(text),
+        default=[WORKING_TREE],
+        metavar="REVISION",
+        help="by default the working tree",
+    )
+
+
+def check_revisions(parser: Command, options: argparse.Namespace) -> None:
+    if len(set(options.revisions)) < len(options.revisions):
+        parser.error("a revision is named twice. To compare it with itself, add ~0 to one of them")
+    if options.guard and len(options.revisions) < 2:
+        parser.error("--guard needs two revisions, as in `HEAD .`")

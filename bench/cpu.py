@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -21,6 +21,18 @@ class CgroupUnavailable(Exception):
 def cpu_seconds(pid: int) -> float:
     """Return the CPU time that all threads of a process have used, including time in the kernel."""
     return time.clock_gettime((~pid << 3) | 2)  # The clock id that clock_getcpuclockid(3) returns.
+
+
+def becomes_idle(pids: Sequence[int], cores: float, sample_seconds: float, max_seconds: float) -> bool:
+    """Wait until the processes use less than `cores` during one sample. Returns False if one has died."""
+    deadline = time.monotonic() + max_seconds
+    with suppress(OSError):
+        while time.monotonic() < deadline:
+            before = sum(map(cpu_seconds, pids))
+            time.sleep(sample_seconds)
+            if sum(map(cpu_seconds, pids)) - before < cores * sample_seconds:
+                return True
+    return False
 
 
 def find_cgroup(root: Path = CGROUP_ROOT) -> Path:

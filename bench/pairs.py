@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -23,12 +24,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from bench.command import Command, positive, revision, some_of
+from bench.command import WORKING_TREE, Command, positive, revision, some_of
 
 ROOT = Path(__file__).resolve().parent.parent
 SHARDKV = ["-m", "shardkv.cli.main"]
 LOAD = [str(ROOT / "bench" / "pair_load.py")]
-SHARDS = "8"
+SHARDS = 8
 COMMAND_SECONDS = 300.0
 
 
@@ -80,6 +81,15 @@ def code_of(revision: str | None) -> Iterator[Path]:
         yield Path(directory)
 
 
+@contextmanager
+def code_with_benchmarks(revision: str) -> Iterator[Path]:
+    """Like `code_of`, but with the working tree's benchmarks, so that every revision gets the same load."""
+    with code_of(None if revision == WORKING_TREE else revision) as code:
+        if code != ROOT:
+            shutil.copytree(ROOT / "bench", code / "bench", dirs_exist_ok=True)
+        yield code
+
+
 def environment(code: Path) -> dict[str, str]:
     """The environment for a revision. It enables the bytecode cache, or each process would compile all of the
     code.
@@ -103,11 +113,13 @@ def run(code: Path, *arguments: str) -> str:
 
 
 @contextmanager
-def cluster_of(code: Path, *more_options: str) -> Iterator[dict[str, Any]]:
-    """A fresh cluster with one group of three, which runs the code in `code`. Yields its cluster.json."""
+def cluster_of(
+    code: Path, *more_options: str, groups: int = 1, shards: int = SHARDS
+) -> Iterator[dict[str, Any]]:
+    """A fresh cluster with groups of three, which runs the code in `code`. Yields its cluster.json."""
     with tempfile.TemporaryDirectory(prefix="shardkv-pairs-") as directory:
         data = Path(directory) / "data"
-        options = ["--groups", "1", "--replicas", "3", "--controllers", "1", "--port", "0", "--shards", SHARDS]
+        options = [f"--groups={groups}", f"--shards={shards}", "--replicas=3", "--controllers=1", "--port=0"]
         if "--auto" in run(code, *SHARDKV, "up", "--help"):  # Release 0.1 has no automatic balancing.
             options += ["--auto", "off"]
         try:

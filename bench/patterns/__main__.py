@@ -15,12 +15,12 @@ import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 
-from bench.command import Command, positive, revision, seconds, some_of
+from bench.command import Command, add_revisions, check_revisions, positive, seconds, some_of
 from bench.patterns.cells import CLERK, KEY_COUNTS, PATTERNS, REDIS, Cell, Result, select_cells
 from bench.patterns.stores import Redis, Revision, Settings, open_redis, open_revision
 from bench.patterns.verdict import Measurement, Results, find_faults
 
-WORKING_TREE, REDIS_SERVER = ".", "redis-server"
+REDIS_SERVER = "redis-server"
 SATURATED_CORES = 0.9
 LEGEND = (
     "Each cell has the completed operations per second, the failures, and the longest call in ms.\n"
@@ -30,14 +30,7 @@ LEGEND = (
 
 def parse_options() -> argparse.Namespace:
     parser = Command(__doc__)
-    parser.add_argument(
-        "revisions",
-        nargs="*",
-        type=lambda text: text if text == WORKING_TREE else revision(text),
-        default=[WORKING_TREE],
-        metavar="REVISION",
-        help="by default the working tree",
-    )
+    add_revisions(parser)
     for option, known in {"--patterns": PATTERNS, "--front-ends": (CLERK, REDIS), "--keys": KEY_COUNTS}.items():
         parser.add_argument(option, type=some_of(known), default=tuple(known), help=f"of {','.join(known)}")
     parser.add_argument(
@@ -54,10 +47,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--redis", action="store_true", help="also run the Redis cells on a redis-server")
     parser.add_argument("--guard", action="store_true", help="fail on a regression or a collapse")
     options, _ = parser.parse_known_args()
-    if len(set(options.revisions)) < len(options.revisions):
-        parser.error("a revision is named twice. To compare it with itself, add ~0 to one of them")
-    if options.guard and len(options.revisions) < 2:
-        parser.error("--guard needs two revisions, as in `HEAD .`")
+    check_revisions(parser, options)
     if options.redis and shutil.which(REDIS_SERVER) is None:
         parser.error(f"--redis needs {REDIS_SERVER}, which is not installed")
     if not select_cells(options.patterns, options.front_ends, options.keys, options.callers):
@@ -112,8 +102,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     with ExitStack() as stack:
         stores: dict[str, Revision | Redis] = {
-            name: stack.enter_context(open_revision(None if name == WORKING_TREE else name, settings))
-            for name in options.revisions
+            name: stack.enter_context(open_revision(name, settings)) for name in options.revisions
         }
         if options.redis:
             stores[REDIS_SERVER] = stack.enter_context(open_redis(settings))

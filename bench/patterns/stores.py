@@ -5,19 +5,17 @@ from __future__ import annotations
 import json
 import os
 import select
-import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.cpu import cpu_seconds
+from bench.cpu import becomes_idle
 from bench.live import free_port_base
-from bench.pairs import ROOT, cluster_of, code_of, environment
+from bench.pairs import ROOT, cluster_of, code_with_benchmarks, environment
 from bench.patterns.cells import CLERK, Cell, Result
 from bench.patterns.load import MAX_COUNT_SECONDS, max_warm_up_seconds
 from bench.patterns.watchers import STARTS_PER_SECOND
@@ -92,7 +90,7 @@ class Revision:
             self._start_watchers()
         address = self._controllers if cell.front_end == CLERK else self._proxy
         result = run_load(self._code, cell, address, self._settings)
-        if result is None or not self._becomes_idle():
+        if result is None or not becomes_idle(self._pids, IDLE_CORES, IDLE_SAMPLE_SECONDS, DRAIN_SECONDS):
             self.stop()
         return result
 
@@ -129,23 +127,10 @@ class Revision:
             raise SystemExit(f"{count:,} watchers could not start. Try fewer with --watchers")
         self._has_watchers = True
 
-    def _becomes_idle(self) -> bool:
-        deadline = time.monotonic() + DRAIN_SECONDS
-        with suppress(OSError):  # A server has died, so the cluster must be replaced too.
-            while time.monotonic() < deadline:
-                before = sum(map(cpu_seconds, self._pids))
-                time.sleep(IDLE_SAMPLE_SECONDS)
-                if sum(map(cpu_seconds, self._pids)) - before < IDLE_CORES * IDLE_SAMPLE_SECONDS:
-                    return True
-        return False
-
 
 @contextmanager
-def open_revision(revision: str | None, settings: Settings) -> Iterator[Revision]:
-    """The store of a Git revision, or of the working tree if it is None."""
-    with code_of(revision) as code:
-        if revision is not None:  # Every revision gets the same load, which is that of the working tree.
-            shutil.copytree(ROOT / "bench", code / "bench", dirs_exist_ok=True)
+def open_revision(revision: str, settings: Settings) -> Iterator[Revision]:
+    with code_with_benchmarks(revision) as code:
         store = Revision(code, settings)
         try:
             yield store

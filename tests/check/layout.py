@@ -260,7 +260,7 @@ ALLOWED_IMPORTERS = {
     "pydantic_core": ("client/namespace/type_schema.py",),
     "pymongo": ("bench/vs_sharded/mongodb.py",),
     "pytest": ("shardkv/testing.py",),
-    "redis": ("shardkv/interchange/from_redis.py", "bench/vs_sharded/valkey.py"),
+    "redis": ("shardkv/interchange/from_redis.py", "bench/vs_sharded/valkey.py", "bench/wide/via_redis.py"),
     "rich": ("shardkv/cli/",),
     "rocksdict": ("shardkv/storage/", "bench/acceptance.py"),
     "sortedcontainers": (
