@@ -7,7 +7,8 @@
 Any number of tasks may share a clerk.
 
 The class statement below lists the parts of a clerk. Its paths are those of the handwritten sources in
-`client/`, from which the blocking ones are generated. To see how a call works, begin with `put` in `keys.py`.
+`client/`, from which the blocking ones are generated. To see how a call works, begin with `put` in
+`single_keys.py`.
 
 Each call becomes an operation, which the driver passes to the clerk's core (`core.py`). The core routes it to
 the Raft group that has the key, batches it with other operations for that group, and retries it.
@@ -22,6 +23,7 @@ from shardkv.client.keys import *  # noqa: F403  This only keeps old imports, su
 from shardkv.client.keys import AsyncKeys
 from shardkv.client.namespace.api import AsyncNamespaces
 from shardkv.client.queues.api import AsyncQueues
+from shardkv.client.single_keys import AsyncSingleKeys
 from shardkv.client.snapshots.api import AsyncSnapshots
 from shardkv.client.txn.api import AsyncTransactions
 from shardkv.client.undo.api import AsyncUndo
@@ -31,10 +33,11 @@ from shardkv.client.undo.api import AsyncUndo
 class AsyncShardClerk(
     AsyncNamespaces,  # `namespace/api.py`: namespace, a typed view of all the calls below.
     AsyncQueues,  # `queues/api.py`: queue.
-    AsyncKeys,  # `keys.py`: get, put, delete, cas, scan, batch, watch, lock and all other calls on keys.
+    AsyncKeys,  # `keys.py`: scan, count, delete_range, multi_get, pop, batch, watch, lock and others.
     AsyncUndo,  # `undo/api.py`: undo.
     AsyncTransactions,  # `txn/api.py`: atomic, transaction, transact, transactional, read_atomic, settle.
     AsyncSnapshots,  # `snapshots/api.py`: snapshot.
+    AsyncSingleKeys,  # `single_keys.py`: get, put, delete, cas, incr and the other calls on one key.
     AsyncDriver,  # `_async/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):
     """The client of a shardkv cluster. It binds to each event loop that uses it.

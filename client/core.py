@@ -303,7 +303,10 @@ class ClerkCore:
         await self._router.close()
         await self._dialer.close()
 
-    # ---- The steps of `close` that `extended_core.py` overrides
+    # ---- The steps of `close`, and of the program's exit, that `extended_core.py` overrides
+
+    async def release_at_exit(self) -> None:
+        """End the registrations of a clerk that the exiting program has left open."""
 
     async def _end_streams(self) -> None:
         """End the watches, on which callers may wait without a deadline."""

@@ -23,7 +23,7 @@ from shardkv.wire.rpc.dialer import start_call_of
 
 
 class ExtendedCore(ClerkCore):
-    """The core that the drivers create: it adds watches, leases, the queues' clock, snapshots and history."""
+    """The core of a complete clerk: it adds watches, leases, the queues' clock, snapshots and history."""
 
     def __init__(
         self, controllers: Sequence[str], dialer: Dialer, rng: Random, after_callers: AfterCallers | None = None
@@ -59,6 +59,9 @@ class ExtendedCore(ClerkCore):
         probe = ClockProbe(span)
         await self.read_history(probe, timeout)
         return probe.behind_seconds
+
+    async def release_at_exit(self) -> None:
+        await self.keep_alive.release_at_exit(CLOSE_SECONDS)
 
     async def _end_streams(self) -> None:
         await self._watches.close()

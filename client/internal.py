@@ -19,21 +19,9 @@ from shardkv.client.requests import Request, Write
 from shardkv.client.runtime.waiting import LoopCall
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.snapshots.handle import SnapshotHandle
-from shardkv.shardctrler.client import ControllerClient
-from shardkv.wire.calls import Dialer
 
 # Its result is None if all writes were applied, and otherwise the first error.
 StartedBatch = LoopCall[Exception | None]
-
-
-def dialer_of(clerk: ShardClerk) -> Dialer | None:
-    """The dialer of a blocking clerk. Use it only on the clerks' event loop."""
-    return clerk._dialer
-
-
-def controller_of(clerk: ShardClerk) -> ControllerClient:
-    """A blocking clerk's client of the controllers. Configure it only before the clerk's first call."""
-    return clerk._core._controller
 
 
 def start_batch(clerk: ShardClerk, writes: Sequence[Write]) -> StartedBatch:

@@ -18,6 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 MADE = {
     "client/namespace/api.py": "client/_sync/namespaces.py",
     "client/keys.py": "client/_sync/keys.py",
+    "client/single_keys.py": "client/_sync/single_keys.py",
     "client/queues/api.py": "client/_sync/queues.py",
     "client/clerk.py": "client/_sync/clerk.py",
     "client/snapshots/api.py": "client/_sync/snapshots.py",

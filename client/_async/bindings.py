@@ -24,7 +24,7 @@ from shardkv.client.limits import LimitLearner, limits_for_tasks
 from shardkv.client.orphans import UnresolvedWrite
 from shardkv.client.runtime import forks
 from shardkv.client.runtime.waiting import LoopCall
-from shardkv.client.txn.buffer import ContentionLocks
+from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.dialer import TcpDialer
 

@@ -22,7 +22,7 @@ from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
 from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
-from shardkv.client.txn.buffer import ContentionLocks
+from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.dialer import TcpDialer

@@ -7,7 +7,8 @@
 Any number of threads may share a clerk.
 
 The class statement below lists the parts of a clerk. Its paths are those of the handwritten sources in
-`client/`, from which the blocking ones are generated. To see how a call works, begin with `put` in `keys.py`.
+`client/`, from which the blocking ones are generated. To see how a call works, begin with `put` in
+`single_keys.py`.
 
 Each call becomes an operation, which the driver passes to the clerk's core (`core.py`). The core routes it to
 the Raft group that has the key, batches it with other operations for that group, and retries it.
@@ -24,6 +25,7 @@ from shardkv.client._sync.keys import *  # noqa: F403  This only keeps old impor
 from shardkv.client._sync.keys import Keys
 from shardkv.client._sync.namespaces import Namespaces
 from shardkv.client._sync.queues import Queues
+from shardkv.client._sync.single_keys import SingleKeys
 from shardkv.client._sync.snapshots import Snapshots
 from shardkv.client._sync.transactions import Transactions
 from shardkv.client._sync.undo import Undo
@@ -33,10 +35,11 @@ from shardkv.client._sync.undo import Undo
 class ShardClerk(
     Namespaces,  # `namespace/api.py`: namespace, a typed view of all the calls below.
     Queues,  # `queues/api.py`: queue.
-    Keys,  # `keys.py`: get, put, delete, cas, scan, batch, watch, lock and all other calls on keys.
+    Keys,  # `keys.py`: scan, count, delete_range, multi_get, pop, batch, watch, lock and others.
     Undo,  # `undo/api.py`: undo.
     Transactions,  # `txn/api.py`: atomic, transaction, transact, transactional, read_atomic, settle.
     Snapshots,  # `snapshots/api.py`: snapshot.
+    SingleKeys,  # `single_keys.py`: get, put, delete, cas, incr and the other calls on one key.
     Driver,  # `_sync/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):
     """The blocking client of a shardkv cluster. Any number of threads may share it.

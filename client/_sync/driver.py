@@ -31,10 +31,9 @@ from threading import get_ident
 from typing import Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, ref
 
-from shardkv.client.core import CLOSE_SECONDS
+from shardkv.client.core import ClerkCore
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
-from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
@@ -44,7 +43,7 @@ from shardkv.client.transport.direct import NOT_SENT, DirectPath, Reply
 from shardkv.client.transport.dispatcher import BATCHER_OPTIONS
 from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.transport.options import DirectOptions
-from shardkv.client.txn.buffer import ContentionLocks
+from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc._optional_members import can_open_blocking
 from shardkv.wire.rpc.blocking_stream import BlockingStream
@@ -61,6 +60,7 @@ DIRECT_OPTIONS = DirectOptions()
 class Driver(ClerkBase):
     """The base of a clerk that any number of threads may call."""
 
+    _core_class = ClerkCore  # A part that needs more than operations replaces it.
     _original: Driver | None = None  # The clerk of which this one is a copy.
 
     def __init__(
@@ -105,7 +105,7 @@ class Driver(ClerkBase):
         if self._is_connected:
             return
         dialer = TcpDialer(tls=self._tls, login=self._login) if self._dialer is None else self._dialer.clone()
-        core = ExtendedCore(
+        core = self._core_class(
             self._controllers,
             dialer,
             Random(random.SystemRandom().getrandbits(128)),
@@ -130,7 +130,7 @@ class Driver(ClerkBase):
         self._is_connected = True
 
     @property
-    def _core(self) -> ExtendedCore:
+    def _core(self) -> ClerkCore:
         """The core of this process. After a fork it is a new one, unless the clerk is closed."""
         forks.detect()
         if not self._is_connected and not self._closed:
@@ -491,7 +491,7 @@ _is_stopped = False
 _starting = threading.RLock()
 _drivers = WeakValueDictionary[int, Driver]()  # The blocking clerks of this process, by their `id`.
 # Their cores, and those of dropped clerks that are still closing. Only the background thread adds to it.
-_cores = WeakSet[ExtendedCore]()
+_cores = WeakSet[ClerkCore]()
 
 
 def _reset_after_fork() -> None:
@@ -579,7 +579,7 @@ class _StopAtExit:
         stopped, forever = self._stopped, self._forever
 
         async def block() -> None:
-            releases = [core.keep_alive.release_at_exit(CLOSE_SECONDS) for core in _cores]
+            releases = [core.release_at_exit() for core in _cores]
             await asyncio.gather(*releases, return_exceptions=True)
             stopped.release()
             forever.acquire()

@@ -24,6 +24,7 @@ from weakref import WeakSet
 from shardkv.client._sync.driver import Driver
 from shardkv.client.entries import Entry, EntryPager
 from shardkv.client.errors import ShardKVError, SnapshotExpired
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.ranges.fan_out import probe_count
 from shardkv.client.ranges.listing import ListPager
 from shardkv.client.requests import (
@@ -58,6 +59,10 @@ class _Pin:
 
 class Snapshots(Driver):
     """The snapshot methods of `ShardClerk`."""
+
+    # This part, and all that are built on it, need the features' state. A blocking driver creates this class.
+    _core_class = ExtendedCore
+    _core: ExtendedCore
 
     def snapshot(
         self,

@@ -22,6 +22,7 @@ from shardkv.client._async.driver import AsyncDriver
 from shardkv.client._async.opening import Opening
 from shardkv.client.entries import Entry, EntryPager
 from shardkv.client.errors import ShardKVError, SnapshotExpired
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.ranges.fan_out import probe_count
 from shardkv.client.ranges.listing import ListPager
 from shardkv.client.requests import (
@@ -56,6 +57,10 @@ class _Pin:
 
 class AsyncSnapshots(AsyncDriver):
     """The snapshot methods of `AsyncShardClerk`."""
+
+    # This part, and all that are built on it, need the features' state. A blocking driver creates this class.
+    _core_class = ExtendedCore
+    _core: ExtendedCore
 
     def snapshot(
         self,

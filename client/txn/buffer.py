@@ -16,12 +16,11 @@ import sys
 import threading
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
 from types import FrameType
-from typing import Any, Generic, TypeVar
-from weakref import WeakValueDictionary
+from typing import Any
 
 from shardkv.client.coordination.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.errors import (
@@ -669,40 +668,9 @@ def _split_served(body: Body, not_served: set[int]) -> tuple[Body, Body | None]:
 # reservations, callers of one clerk also take turns on a local lock for the key, so that one makes progress.
 
 
-L = TypeVar("L")
-
 DEFAULT_ATTEMPTS = 20  # The default number of attempts for a transaction that keeps conflicting.
 UNLIMITED_ATTEMPTS = sys.maxsize  # For a call that ends only at its deadline, and never with a conflict.
 CONFLICT_BACKOFF_SECONDS = (0.002, 0.1)  # The first and the longest backoff after a conflict.
-
-
-class ContentionLocks(Generic[L]):
-    """A local lock for each contended key, for threads or for tasks. It exists while a caller refers to it.
-
-    Two threads may race to create different locks for one key, which only costs another conflict.
-    """
-
-    def __init__(self, make_lock: Callable[[], L]) -> None:
-        self._make_lock = make_lock
-        self._locks = WeakValueDictionary[bytes, L]()
-
-    @property
-    def are_used(self) -> bool:
-        return bool(self._locks)
-
-    def lock_for(self, key: bytes) -> L:
-        return self._locks.setdefault(key, self._make_lock())
-
-    def discard(self, key: bytes, lock: L) -> None:
-        """Stop handing out this lock. Its current users keep it."""
-        if self._locks.get(key) is lock:
-            self._locks.pop(key, None)
-
-    def first_contended(self, keys: Iterable[bytes]) -> bytes | None:
-        """Return the first of these keys that is contended, if any."""
-        if not self._locks:
-            return None
-        return next((key for key in keys if key in self._locks), None)
 
 
 def conflict_backoff(attempt: int, rng: Random) -> float:

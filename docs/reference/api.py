@@ -170,7 +170,8 @@ def class_node(cls: type) -> tuple[ast.ClassDef, ModuleType]:
 def members_of(cls: type) -> dict[str, Member]:
     """The constructor and the public members of a class, with those that it inherits from classes of ours."""
     found: dict[str, Member] = {}
-    for base in cls.__mro__:
+    # A clerk's basic calls come first, although they are in one of its last bases.
+    for base in sorted(cls.__mro__, key=lambda base: not base.__name__.endswith("SingleKeys")):
         if base is cls or (base.__module__.startswith("shardkv.") and not issubclass(base, Exception)):
             node, module = class_node(base)
             found |= {name: each for name, each in members_in(node.body, module).items() if name not in found}

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import shlex
+from typing import TYPE_CHECKING
 
 import click
 
 from shardkv.cli.keys import key_bytes
 from shardkv.cli.output import print_line
-from shardkv.client import ShardClerk
 from shardkv.client.requests import key_range
+
+if TYPE_CHECKING:
+    from shardkv.client._sync.keys import Keys
 
 
 def parse_range(start: str, end: str, prefix: str | None) -> tuple[bytes, bytes]:
@@ -22,7 +25,7 @@ def parse_range(start: str, end: str, prefix: str | None) -> tuple[bytes, bytes]
     return key_range(first, last, None if prefix is None else key_bytes(prefix))
 
 
-def warn_about_wildcard(clerk: ShardClerk, typed: str | None, for_all: str = "leave it out") -> None:
+def warn_about_wildcard(clerk: Keys, typed: str | None, for_all: str = "leave it out") -> None:
     """Warn that `*` is not a wildcard, if `typed` contains one and no key begins with `typed`.
 
     `for_all` is the advice for a star at the very beginning.

@@ -588,7 +588,8 @@ def _assigned(nodes: Iterable[ast.AST]) -> Iterator[str]:
 
 
 def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
-    if source.name == "client/internal.py":  # It declares which private names of a clerk others may use.
+    # These declare which private names of a clerk others may use.
+    if source.name in ("client/internal.py", "client/internal_driver.py"):
         return
     if source.name == "shardkv/otel/_calls.py":  # It traces private methods, and the clerk must not know of it.
         return

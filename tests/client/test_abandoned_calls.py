@@ -13,7 +13,7 @@ from shardkv.client import AsyncShardClerk, Login, ShardClerk
 from shardkv.client._sync import driver
 from shardkv.client.errors import OutcomeUnknown, TransactionClosed, TransactionConflict, TransactionMisused
 from shardkv.client.txn.api import AsyncTurn
-from shardkv.client.txn.buffer import ContentionLocks
+from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.calls import Code, ok_reply
 from shardkv.wire.kv import reservations
 from shardkv.wire.kv.reservations import Action, Outcome

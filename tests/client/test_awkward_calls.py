@@ -17,7 +17,7 @@ import pytest
 
 from shardkv.client import AsyncShardClerk, ClerkClosed, ShardClerk
 from shardkv.client._sync import driver
-from shardkv.client.txn import buffer
+from shardkv.client.txn.contention import ContentionLocks
 from tests.check.sources import ROOT
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import OneGroup
@@ -117,7 +117,7 @@ def test_a_signal_handler_runs_a_transaction_while_its_thread_queues_for_one() -
             queues.lock_for(key)
         return threading.Lock()
 
-    queues = buffer.ContentionLocks(interrupted)
+    queues = ContentionLocks(interrupted)
     assert ends(lambda: queues.lock_for(b"key")) and not signals
     assert queues.first_contended([b"key"]) is None
 

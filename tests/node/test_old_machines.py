@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from shardkv import ShardClerk, ShardKVError
-from shardkv.client.internal import dialer_of
+from shardkv.client.internal_driver import dialer_of
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from tests.helpers.waiting import until

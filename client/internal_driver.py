@@ -1,0 +1,17 @@
+"""The part of `internal.py` that every command needs. It is apart because it imports no feature."""
+
+from __future__ import annotations
+
+from shardkv.client._sync.driver import Driver
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.wire.calls import Dialer
+
+
+def dialer_of(clerk: Driver) -> Dialer | None:
+    """The dialer of a blocking clerk. Use it only on the clerks' event loop."""
+    return clerk._dialer
+
+
+def controller_of(clerk: Driver) -> ControllerClient:
+    """A blocking clerk's client of the controllers. Configure it only before the clerk's first call."""
+    return clerk._core._controller
