@@ -1,10 +1,11 @@
 """The jobs, each written once for all interfaces. A job checks its results, so a wrong reply is no fast one.
 
-The jobs are coroutines for the sake of the async clerk. With any other interface, they never yield to the loop.
+The jobs are coroutines for the sake of the async clerk. The other interfaces block the event loop.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import tempfile
@@ -25,6 +26,8 @@ TTL_SECONDS = 3600  # No key expires during a run.
 POOL_KEYS = 20  # A job that overwrites keys takes turns among so many.
 # A waiter gets a random time in this range to begin waiting, so that the job is in step with no timer.
 WAIT_SECONDS = (0.02, 0.04)
+# A group spends only a small share of its time in write barriers, so it would delay snapshots without a pause.
+SNAPSHOT_PAUSE_SECONDS = 0.1
 # The change log's times can lag behind this process's clock, so a period is kept so far from other writes.
 CLOCK_MARGIN_SECONDS = 0.25
 
@@ -105,21 +108,24 @@ async def multi_get(run: Run) -> None:
         assert len(values) == len(keys) and all(values)
 
 
-async def _scan(run: Run, call: Callable[..., Any], keys: int) -> None:
+async def _scan(run: Run, keys: int) -> None:
     for _ in run.calls():
-        assert await run.time(call, *run.data.table_range(keys), keys) == keys
+        assert await run.time(run.api.scan, *run.data.table_range(keys), keys) == keys
 
 
 async def scan(run: Run) -> None:
-    await _scan(run, run.api.scan, run.sizes.batch_keys)
+    await _scan(run, run.sizes.batch_keys)
 
 
 async def long_scan(run: Run) -> None:
-    await _scan(run, run.api.scan, run.sizes.scan_keys)
+    await _scan(run, run.sizes.scan_keys)
 
 
 async def snapshot_scan(run: Run) -> None:
-    await _scan(run, run.api.snapshot_scan, run.sizes.scan_keys)
+    keys = run.sizes.scan_keys
+    for _ in run.calls():
+        await asyncio.sleep(SNAPSHOT_PAUSE_SECONDS)
+        assert await run.time(run.api.snapshot_scan, *run.data.table_range(keys), keys) == keys
 
 
 async def list_keys(run: Run) -> None:
@@ -138,6 +144,7 @@ async def snapshot(run: Run) -> None:
     """Take a snapshot of the table, read one key in it, and close it."""
     for _ in run.calls():
         key, _ = run.data.rng.choice(run.data.table)
+        await asyncio.sleep(SNAPSHOT_PAUSE_SECONDS)
         assert await run.time(run.api.snapshot_get, TABLE, key)
 
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -78,14 +79,27 @@ def _open_store(code: Path, site: Site, pids: Sequence[int], settings: Settings)
             caller.terminate()  # With SIGKILL, it could not stop the cluster of a restore.
 
 
+def _admin(code: Path, controllers: str, *arguments: object) -> Any:
+    """The result of a `shardkv admin` command, whose reports of its progress are not shown."""
+    command = [
+        sys.executable,
+        *SHARDKV,
+        "admin",
+        *map(str, arguments),
+        f"--controllers={controllers}",
+        "-ojson",
+    ]
+    done = subprocess.run(
+        command, cwd=code, env=environment(code), capture_output=True, timeout=HANG_SECONDS, check=False
+    )
+    assert done.returncode == 0, done.stderr.decode()
+    return json.loads(done.stdout)
+
+
 def _spread_areas(code: Path, controllers: str, groups: int) -> None:
     """Give each group an equal part of each area. The groups' order alternates, so that areas share shards."""
 
-    def admin(*arguments: object) -> Any:
-        return json.loads(
-            run(code, *SHARDKV, "admin", *map(str, arguments), "--controllers", controllers, "-ojson")
-        )
-
+    admin = partial(_admin, code, controllers)
     starts = [f"{area.decode()}{256 * part // groups:02x}" for area in AREAS for part in range(1, groups)]
     first = [shard for shard in admin("query")["shards"] if shard["start"] < starts[0]][-1]
     for start in reversed(starts):
@@ -107,7 +121,7 @@ def open_cluster(code: Path, groups: int, settings: Settings) -> Iterator[Store]
         controllers = ",".join(manifest["controllers"])
         if groups > 1:
             _spread_areas(code, controllers, groups)
-        status = json.loads(run(code, *SHARDKV, "admin", "status", "--controllers", controllers, "-ojson"))
+        status = _admin(code, controllers, "status")
         leader = next(address for address, each in status["groups"]["1"].items() if each["role"] == "leader")
         site = Site(leader, controllers, groups, port, port + 1)
         with _open_store(code, site, [process["pid"] for process in manifest["processes"]], settings) as store:

@@ -25,11 +25,11 @@ async def async_length(items: AsyncIterator[object]) -> int:
 
 
 class ViaClerk:
+    _connect: Any = ShardClerk
+
     def __init__(self, site: Site) -> None:
         self._clerk: Any = self._connect(site.controllers.split(","))
         self._keys = self._clerk  # The object with the calls for keys.
-
-    _connect: Any = ShardClerk
 
     def _key(self, key: bytes) -> Any:
         return key
@@ -234,7 +234,7 @@ class ViaAsyncClerk(ViaClerk):
         async def wait_for(key: bytes) -> None:
             assert await mirror.wait(lambda: key in mirror, TIMEOUT_SECONDS)
 
-        async with await self._clerk.mirror(prefix) as mirror:
+        with closing(await self._clerk.mirror(prefix)) as mirror:
             yield wait_for
 
     async def lock(self, name: bytes) -> float:
