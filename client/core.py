@@ -219,6 +219,11 @@ class ClerkCore:
             self.deadlines.start()
             self.load_map()
 
+    def lies_in_one_shard(self, start: bytes, end: bytes) -> bool:
+        """Whether `end_in_shard` is known to return `end`. Any thread may call this."""
+        place = self._router.peek(start)
+        return place is not None and bool(end) and place == self._router.peek(end)
+
     async def end_in_shard(self, start: bytes, end: bytes, timeout: float) -> bytes:
         """Return the end of the part of a range that lies in the shard of `start`. Raises ShardKVError."""
         await self._wait_for_map(timeout)

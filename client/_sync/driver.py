@@ -39,7 +39,7 @@ from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
 from shardkv.client.runtime import forks
 from shardkv.client.runtime.waiting import LoopCall, Wakeup
-from shardkv.client.transport.direct import NOT_SENT, DirectPath, Reply
+from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply
 from shardkv.client.transport.dispatcher import BATCHER_OPTIONS
 from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.transport.options import DirectOptions
@@ -117,6 +117,7 @@ class Driver(ClerkBase):
             self._direct = core.direct = DirectPath(
                 core.dispatcher,
                 core.deadlines,
+                core.orphans,
                 os.urandom(16),
                 self._submitted,
                 dialer.open_blocking,
@@ -240,8 +241,15 @@ class Driver(ClerkBase):
             except BaseException:
                 queued.is_interrupted = True  # Wherever a signal has struck, the core must see that it has.
                 raise
-        # This caller is alone, so it tries the direct path. Without a result there, the core takes over.
-        waiter = None
+        return self._attempt(direct, attempt)
+
+    def _attempt(  # Hot path: runs per operation.
+        self,
+        direct: DirectPath[BlockingStream],
+        attempt: Attempt[BlockingStream],
+        waiter: ThreadWaiter | None = None,
+    ) -> tuple[int, bytes]:
+        """Make a lone caller's attempt on the direct path. Without a result there, the core takes over."""
         try:
             reply: Reply = NOT_SENT
             route = direct.start(attempt)
@@ -252,7 +260,7 @@ class Driver(ClerkBase):
                     return result
             if direct is not self._direct:
                 raise ForkedClerk("this call began before a fork, and the parent process completes it")
-            waiter = ThreadWaiter(self._relay)
+            waiter = waiter or ThreadWaiter(self._relay)
             direct.transfer_to_core(attempt, reply, waiter)
             return waiter.wait()
         except BaseException as error:
@@ -331,7 +339,11 @@ class Driver(ClerkBase):
         self._check_caller()
         waiter = ThreadWaiter(self._relay)
         operation = make_operation(self._deadline(timeout), waiter)
+        direct, seconds = self._direct, self._remaining(operation.deadline)
+        request = operation.kind, operation.key, operation.value
         try:
+            if direct is not None and (attempt := direct.prepare(*request, WRITE_TRAFFIC, seconds, operation)):
+                return self._attempt(direct, attempt, waiter)
             self._enqueue(operation, WRITE_TRAFFIC)
             return waiter.wait()
         except BaseException as error:

@@ -11,7 +11,9 @@ calls of many threads still share frames.
 
 Exactly-once: an attempt has its sequence number before it enters `attempts`, where the core sees it, and is
 sent only after that. It leaves `attempts` only with a result, or once the core has it. So wherever a signal
-interrupts the caller, the core can repeat or cancel the write under the same number.
+interrupts the caller, the core can repeat or cancel the write under the same number. Each write acknowledges
+all earlier numbers. But the outcome of a transaction must stay available once its caller has a claim, so the
+path then continues in new sessions.
 
 Ordering: before the core accepts an operation, it counts all of `attempts` as outstanding (`link`), so later
 writes to their keys wait for them.
@@ -33,7 +35,7 @@ from itertools import count
 from typing import Generic, Protocol, TypeVar
 
 from shardkv.client.deadlines import DeadlineSweeper
-from shardkv.client.errors import ClerkClosed
+from shardkv.client.errors import ClerkClosed, OutcomeUnknown
 from shardkv.client.operations import (
     NO_SHARD,
     READ_TRAFFIC,
@@ -42,8 +44,10 @@ from shardkv.client.operations import (
     Operation,
     PinnedSession,
     Session,
+    TransactionOperation,
     Waiter,
 )
+from shardkv.client.orphans import Orphans, RangeDelete
 from shardkv.client.transport.batcher import Batcher
 from shardkv.client.transport.dispatcher import Dispatcher
 from shardkv.client.transport.options import BatcherOptions, DirectOptions
@@ -52,6 +56,7 @@ from shardkv.wire.calls import Code, Reason, Rejection, Unreachable
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.short_ttls import has_short_ttl
 from shardkv.wire.kv.small_frames import pack_single, unpack_single_result
+from shardkv.wire.kv.versions import frame_version
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 log = logging.getLogger(__name__)
@@ -101,13 +106,14 @@ class Attempt(Generic[S]):
     # The caller's thread sets these. Without a route, the attempt goes straight to the core.
     frame = session_id = b""
     issued_ms = 0
+    write: Operation | None = None  # The operation of a write with several keys, which the core continues.
     result: Result | None = None
     # The core's thread sets these.
     operation: Operation | None = None
     timer: asyncio.TimerHandle | None = None
     waiter: Waiter | None = None
     outcome: Result | Exception | None = None
-    on_served: Callable[[Gid, int], None] | None = None
+    on_outcome: Callable[[Attempt[S]], None] | None = None
     is_taken_over = is_cancelled = False
 
     def __init__(  # Hot path: runs per operation.
@@ -127,15 +133,14 @@ class Attempt(Generic[S]):
     def done(self) -> bool:
         return self.is_cancelled or (self.waiter is not None and self.waiter.done())
 
-    def set_result(self, result: Result, /) -> None:
-        if self.on_served is not None:
-            self.on_served(self.place[1], self.traffic_class)
+    def set_result(self, result: Result | Exception, /) -> None:
         self.outcome = result
+        if self.on_outcome is not None:
+            self.on_outcome(self)
         self.deliver()
 
     def set_exception(self, exception: Exception, /) -> None:
-        self.outcome = exception
-        self.deliver()
+        self.set_result(exception)
 
     def deliver(self) -> None:
         """Pass the outcome to the caller, once both the outcome and the caller's waiter are set."""
@@ -160,6 +165,7 @@ class DirectPath(Generic[S]):
         self,
         dispatcher: Dispatcher,
         deadlines: DeadlineSweeper,
+        orphans: Orphans,
         clerk_id: bytes,
         queued: Sized,
         open_stream: Callable[[str], Awaitable[S]],
@@ -173,9 +179,9 @@ class DirectPath(Generic[S]):
         must work on any thread.
         """
         self._dispatcher, self._operations, self._deadlines = dispatcher, dispatcher.operations, deadlines
-        self._clerk_id, self._queued, self._clock = clerk_id, queued, clock
+        self._orphans, self._clerk_id, self._queued, self._clock = orphans, clerk_id, queued, clock
         self._open_stream, self._may_open, self.options = open_stream, may_open, options
-        # Of the core's state, callers' threads may use only these two.
+        # Of the core's state, callers' threads may use only these two, and `Dispatcher.pack_if_plain`.
         self._outstanding, self._peek = dispatcher.operations.outstanding, dispatcher.router.peek
         self._loop = asyncio.get_running_loop()
         # The attempts that have started, in order. Only one that is alone here may be sent.
@@ -185,6 +191,7 @@ class DirectPath(Generic[S]):
         # Writes are sent one at a time, so one counter serves the sessions of all shards.
         self._numbers, self._last_started = count(1), 0
         self._session_ids: dict[ShardId, bytes] = {}
+        self._first_number = 0  # An attempt with a lower number may belong to a retired session.
         self._routes: dict[tuple[Gid, int], Route[S]] = {}
         self.streams: dict[str, S] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
@@ -194,9 +201,18 @@ class DirectPath(Generic[S]):
     # ---- On the caller's thread
 
     def prepare(  # Hot path: runs per operation.
-        self, kind: int, key: bytes, value: bytes, traffic_class: int, timeout: float
+        self,
+        kind: int,
+        key: bytes,
+        value: bytes,
+        traffic_class: int,
+        timeout: float,
+        write: Operation | None = None,
     ) -> Attempt[S] | None:
-        """Return an attempt for this call, or None if the driver should queue it for the core."""
+        """Return an attempt for this call, or None if the driver should queue it for the core.
+
+        A call that needs its own kind of operation, such as a transaction, also passes that as `write`.
+        """
         options = self.options
         # An operation enters `_outstanding` before it leaves the other two, so this order misses none.
         if self.attempts or self._queued or self._outstanding:
@@ -205,7 +221,12 @@ class DirectPath(Generic[S]):
         if self._calls_until_direct > 0:
             self._calls_until_direct -= 1
             return None
-        version = _VERSIONS.get(kind)
+        version = None
+        if write is None:
+            version = _VERSIONS.get(kind)
+        elif self._dispatcher.pack_if_plain(write):
+            value = write.value
+            version = frame_version(bytes([kind]), [value])
         if (
             version is None
             or traffic_class > READ_TRAFFIC
@@ -223,6 +244,7 @@ class DirectPath(Generic[S]):
             route = None
         number = next(self._numbers)
         attempt = Attempt((kind, key, value), traffic_class, place, route, number, now, now + timeout)
+        attempt.write = write
         if route is None:
             return attempt
         if traffic_class == WRITE_TRAFFIC:
@@ -264,7 +286,7 @@ class DirectPath(Generic[S]):
         # Another call may have begun, or even ended, since `prepare`. Its number acknowledges all lower ones.
         if len(attempts) > 1 or self._queued or self._outstanding or attempt.number < self._last_started:
             return None
-        if attempt.is_taken_over or self._is_closed:
+        if attempt.is_taken_over or self._is_closed or attempt.number < self._first_number:
             return None
         self._last_started = attempt.number
         return attempt.route
@@ -324,12 +346,14 @@ class DirectPath(Generic[S]):
 
     def _link(self, attempt: Attempt[S]) -> None:
         remaining = attempt.deadline - self._clock()
-        operation = attempt.operation = Operation(*attempt.request, self._loop.time() + remaining, attempt)
+        operation = attempt.write or Operation(*attempt.request, 0.0, attempt)
+        operation.deadline, operation.waiter = self._loop.time() + remaining, attempt
+        attempt.operation = operation
         if attempt.result is not None:  # The caller may have looked for the operation before it was there.
             attempt.is_taken_over, operation.waiter = True, None
             self.attempts.pop(attempt, None)
             return
-        attempt.on_served, operation.shard = self._grant_route, attempt.place[0]
+        attempt.on_outcome, operation.shard = self._on_outcome, attempt.place[0]
         if attempt.route is not None:
             operation.sent, operation.issued_ms = True, attempt.issued_ms
             if attempt.session_id:
@@ -339,6 +363,10 @@ class DirectPath(Generic[S]):
                 operation.seq = attempt.number
                 self._dispatcher.clocks.observe(attempt.place[1], attempt.issued_ms)
         self._operations.add(operation, attempt.traffic_class)
+        if isinstance(operation, TransactionOperation):
+            operation.link(self._operations.last_writes)
+        elif isinstance(operation, RangeDelete):
+            self._orphans.add_wide_write(operation, [operation.span])
         self._deadlines.start()
         # The caller may never report back, if signals interrupt both the call and its cancellation.
         attempt.timer = self._loop.call_later(remaining, self._take_over, attempt, None, None)
@@ -378,7 +406,7 @@ class DirectPath(Generic[S]):
     def _continue(self, attempt: Attempt[S], operation: Operation, reply: Reply) -> None:
         route, now = attempt.route, self._clock()
         if attempt.result is not None:
-            attempt.on_served = None
+            attempt.on_outcome = None
             self._operations.complete([operation], bytes([attempt.result[0]]), [attempt.result[1]])
             return
         if route is None or (isinstance(reply, Unreachable) and not reply.was_sent):
@@ -395,12 +423,24 @@ class DirectPath(Generic[S]):
         else:
             self._dispatcher.route_all([operation])
 
+    def _on_outcome(self, attempt: Attempt[S]) -> None:
+        """Learn from an attempt that the core has continued, before its caller gets the outcome."""
+        assert attempt.operation is not None
+        if not isinstance(attempt.outcome, Exception):
+            lane = self._dispatcher.lanes.select(attempt.operation, attempt.traffic_class)
+            self._grant_route(attempt.place[1], attempt.traffic_class, lane)
+        elif isinstance(attempt.outcome, OutcomeUnknown) and attempt.outcome.claim is not None:
+            # The order matters, because callers read their number first, then the cache, and then the id.
+            self._clerk_id = Session(self._clerk_id, NO_SHARD).id
+            self._session_ids = {}
+            self._first_number = next(self._numbers)
+
     # ---- Routes and streams, on the core's event loop
 
-    def _grant_route(self, gid: Gid, traffic_class: int) -> None:
+    def _grant_route(self, gid: Gid, traffic_class: int, lane: int) -> None:
         """Give callers a route to the leader that has just served one of them, once a stream to it is open."""
         dispatcher, options = self._dispatcher, self.options
-        batcher = dispatcher.batchers.get((gid, traffic_class))
+        batcher = dispatcher.batchers.get((gid, lane))
         if self._is_closed or batcher is None:
             return
         address = batcher.steady_leader()

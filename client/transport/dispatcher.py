@@ -36,6 +36,7 @@ from shardkv.client.operations import (
     OutcomeQuery,
     TransactionOperation,
 )
+from shardkv.client.orphans import RangeDelete
 from shardkv.client.transport.batcher import Batcher, LoadBatcher
 from shardkv.client.transport.lanes import TTL_KINDS, LaneSelector, update_lane
 from shardkv.client.transport.options import BatcherOptions
@@ -204,6 +205,23 @@ class Dispatcher:
             return True
         keys = [*operation.written, *[key for key, _ in body.expected]]
         return self.router.in_one_group(keys, [(start, end) for start, end, _ in body.ranges])
+
+    def pack_if_plain(self, write: Operation) -> bool:
+        """Encode a write with several keys if it can be sent like one of a single key, and return whether so.
+
+        Any thread may call this. The group rejects a transaction if the cached shard map is wrong about it.
+        """
+        if type(write) is not TransactionOperation:
+            return type(write) is RangeDelete
+        body = write.body
+        # A commit in its turn must follow the messages of its reservation, which the core's stream carries.
+        if write.lane_bits or not write.is_small or body.ranges or self._reservations.active:
+            return False
+        places = map(self.router.peek, [*write.written, *[key for key, _ in body.expected]])
+        if len({place and place[1] for place in places}) > 1:
+            return False
+        write.pack()
+        return True
 
     def _locate_part(self, operation: Operation) -> tuple[Shard, Gid] | None:
         """Return where to send a request of two-phase commit. Fail a prepare that never reached its group.

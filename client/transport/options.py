@@ -96,8 +96,8 @@ class DirectOptions:
     # The path is used after this many consecutive calls that overlapped no other. So busy threads keep sharing
     # frames, and a short-lived program opens no second connection.
     lone_calls: int = 8
-    # A request of this size fits into an empty socket buffer, so sending never blocks.
-    max_request_bytes: int = 8 << 10
+    # A request of this size fits into the empty send buffer of a `BlockingStream`, so sending never blocks.
+    max_request_bytes: int = 64 << 10
     # A call with less time is left to the core, which does not send it if its time has passed.
     min_timeout_seconds: float = 0.001
     # After this long, one call goes through the core again, which keeps its choice of replica and its clocks

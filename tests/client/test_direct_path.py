@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from types import FrameType
 from typing import Any
@@ -114,6 +115,17 @@ def test_a_lone_caller_needs_no_other_thread(
             assert clerk.answered_by_group() == {1: served + 8} and path_of(clerk).completed[1] == 10
         finally:
             resume.set()
+
+
+def test_large_puts_commits_and_range_deletes_are_direct_too(cluster: ThrowawayCluster) -> None:
+    calls: list[Callable[[ShardClerk], object]] = [
+        lambda clerk: clerk.put("key/a", bytes(60_000)),
+        lambda clerk: clerk.atomic().put("key/b", "1").put("!other shard", "2").commit(),
+        lambda clerk: clerk.delete_prefix("key/"),
+    ]
+    for call in calls:
+        with cluster.clerk() as clerk:  # Such calls alone must earn a route.
+            until(partial(is_direct, clerk, partial(call, clerk)), seconds=15, poll_seconds=0.0005)
 
 
 def test_a_rejection_is_the_same_error_as_on_the_other_path(clerk: ShardClerk) -> None:

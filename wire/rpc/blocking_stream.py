@@ -40,6 +40,7 @@ from shardkv.wire.util.daemon_calls import unpatched
 from shardkv.wire.util.platform import IS_POSIX
 
 RECEIVE_BYTES = 64 << 10
+SEND_BUFFER_BYTES = 192 << 10  # A call must fit. Linux allows 208 KiB by default, but begins with much less.
 TLS_RECORD_BYTES = 16 << 10
 _HEAD_BYTES = RECORD.size
 # After a longer pause, a call first checks that the server has not closed the stream. A write to a closed
@@ -299,6 +300,7 @@ async def _connect(host: str, port: int) -> socket.socket:
             assert sock is not None
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
             await _connect_socket(sock, (address, port))
             connected, sock = sock, None  # This keeps `finally` from closing it.
             return connected

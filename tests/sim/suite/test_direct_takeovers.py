@@ -6,11 +6,14 @@ import asyncio
 from random import Random
 from unittest import mock
 
+import pytest
+
+from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown
 from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.client.transport.direct import NOT_SENT, Attempt, Reply, Result, Route
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.frames import INCR, Status, pack_delta
-from tests.sim.workloads.lone_clerks import LoneClerk, SimStream
+from tests.sim.workloads.lone_clerks import MAX_SECONDS_TO_NEXT_WRITE, LoneClerk, Signal, SimStream
 from tests.sim.world import World, in_world
 
 one_shard = in_world(groups=(1,), controllers=1, shards=1)
@@ -102,3 +105,51 @@ async def test_a_cancelled_attempt_does_not_acknowledge_that_of_another_thread(w
     await asyncio.sleep(1)
     assert await transfer_to_core(clerk, sent, Unreachable("the reply was lost")) == (Status.OK, b"1")
     assert await clerk.get("other") is None
+
+
+async def lose_the_reply(route: Route[SimStream], attempt: Attempt[SimStream], seconds: float) -> Reply:
+    """Let a direct write be applied, while its caller waits in vain."""
+    await send(route, attempt)
+    await asyncio.sleep(seconds)
+    return None
+
+
+@one_shard
+async def test_later_direct_writes_leave_the_outcome_of_a_transaction_available(world: World) -> None:
+    clerk = await direct_clerk(world)
+    with mock.patch.object(clerk, "_send_directly", lose_the_reply), pytest.raises(OutcomeUnknown) as raised:
+        await clerk.atomic().put("a", "1").add("b", 1).commit(timeout=1)
+    completed = clerk.direct.completed.total()
+    while clerk.direct.completed.total() < completed + 2:
+        await clerk.put("later", "")
+    assert await world.clerk().settle(raised.value) and await clerk.get("b") == b"1"
+
+
+@one_shard
+async def test_a_write_waits_for_an_interrupted_direct_write_of_several_keys(world: World) -> None:
+    for is_range in (False, True):
+        clerk = await direct_clerk(world)
+        with (
+            mock.patch.object(clerk, "_send_directly", side_effect=Signal),
+            mock.patch.object(clerk.direct, "_continue"),  # The outcome stays unknown.
+        ):
+            with pytest.raises(OutcomeUnknown):
+                await (
+                    clerk.delete_range("a", "c")
+                    if is_range
+                    else clerk.atomic().put("a", "").delete("b").commit()
+                )
+            await asyncio.sleep(MAX_SECONDS_TO_NEXT_WRITE)
+            with pytest.raises(DeadlineExceeded, match="an earlier write of this clerk"):
+                await clerk.put("b", "later", timeout=1)
+
+
+@in_world(groups=(1, 2), controllers=1, shards=2)
+async def test_only_a_transaction_within_one_group_is_direct(world: World) -> None:
+    clerk = await direct_clerk(world)
+    for other, is_direct in ((b"warm too", True), (b"\x01", False), (b"\xfe", False)):
+        if is_direct or clerk._core.locate(other)[1] != clerk._core.locate(b"warm")[1]:
+            completed = clerk.direct.completed.total()
+            assert await clerk.atomic().put("warm", "1").put(other, "2").commit()
+            assert (clerk.direct.completed.total() > completed) == is_direct
+            assert await clerk.get(other) == b"2"

@@ -12,7 +12,7 @@ from typing import Any
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
-from shardkv.client.operations import WRITE_TRAFFIC
+from shardkv.client.operations import DETACHED, WRITE_TRAFFIC, OperationFactory
 from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result, Route
 from shardkv.client.transport.options import DirectOptions
 from shardkv.wire.calls import Dialer, Unreachable
@@ -69,6 +69,7 @@ class LoneClerk(AsyncShardClerk):
         self.direct = core.direct = DirectPath(
             core.dispatcher,
             core.deadlines,
+            core.orphans,
             rng.randbytes(16),
             (),
             open_stream,
@@ -84,6 +85,16 @@ class LoneClerk(AsyncShardClerk):
         attempt = self.direct.prepare(kind, key, value, traffic_class, seconds)
         if attempt is None:
             return await super()._submit(kind, key, value, traffic_class, timeout)
+        return await self._attempt_with_signals(attempt, seconds)
+
+    async def _send(self, make_operation: OperationFactory, timeout: float | None) -> Result:
+        seconds, write = self.timeout if timeout is None else timeout, make_operation(0.0, DETACHED)
+        attempt = self.direct.prepare(write.kind, write.key, write.value, WRITE_TRAFFIC, seconds, write)
+        if attempt is None:
+            return await super()._send(make_operation, timeout)
+        return await self._attempt_with_signals(attempt, seconds)
+
+    async def _attempt_with_signals(self, attempt: Attempt[SimStream], seconds: float) -> Result:
         try:
             return await self._attempt(attempt, seconds)
         except (Signal, asyncio.CancelledError) as error:
@@ -98,7 +109,7 @@ class LoneClerk(AsyncShardClerk):
                 raise
             self.counts["signals on the direct path"] += 1
             kind_of_error: type[ShardKVError] = (
-                OutcomeUnknown if traffic_class == WRITE_TRAFFIC else DeadlineExceeded
+                OutcomeUnknown if attempt.traffic_class == WRITE_TRAFFIC else DeadlineExceeded
             )
             raise kind_of_error("interrupted") from None
 
