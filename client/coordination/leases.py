@@ -351,7 +351,7 @@ class LeaseKeepAlive:
         except BaseException:
             place.leave()
             raise
-        self.loop.call_soon(place.leave)  # Let the new holder run before it leaves the queue.
+        self.loop.call_soon(place.leave, True)  # Let the new holder run before it leaves the queue.
         return lease
 
     async def _check_reentry(self, request: LockRequest, own: Lease) -> None:

@@ -103,7 +103,7 @@ class Place:
         self._address = ""  # The replica that may have this waiter in its queue.
         self._reply: asyncio.Future[bytes | Unreachable] | None = None
         self._pollers: Pollers | None = None
-        self._is_poller = False
+        self._is_poller = self._has_provisional_turn = False
         self.is_denied = False  # Whether the queue has denied this waiter's last request.
         client.places[self] = None
 
@@ -149,11 +149,12 @@ class Place:
             if not is_long:
                 await asyncio.sleep(OPTIONS.short_poll_seconds)
 
-    def leave(self) -> None:
+    def leave(self, has_acquired: bool = False) -> None:
         """Give up the place or the turn. If the message is lost, the leader drops the waiter a little later."""
         client, pollers = self._client, self._pollers
         del client.places[self]
-        self._send_leave()
+        if not (has_acquired and self._has_provisional_turn):  # The leader ends such a turn by itself.
+            self._send_leave()
         if pollers is not None:
             if self._is_poller:
                 pollers.semaphore.release()
@@ -221,9 +222,11 @@ class Place:
         return rejection
 
     def _on_reply(self, reply: QueueReply, action: Action, gid: Gid) -> QueueReply | Rejection:
+        self._has_provisional_turn = reply.outcome is Outcome.TURN and reply.ticket == NO_TICKET
         if reply.ticket != NO_TICKET:
             self._ticket = reply.ticket
-        if reply.ticket == NO_TICKET or (action is Action.TRY and reply.outcome is Outcome.WAITING):
+        is_in_line = reply.ticket != NO_TICKET or self._has_provisional_turn
+        if not is_in_line or (action is Action.TRY and reply.outcome is Outcome.WAITING):
             self._address = ""  # The leader has dropped this waiter.
         if reply.outcome is Outcome.NOT_SERVED:
             return Rejection(f"group {gid} does not serve the lock")

@@ -8,6 +8,10 @@ A waiter gets a ticket with its first request, and then long-polls. Each free ke
 turn is given as soon as the RELEASE reaches the leader, so the next HOLD follows it in the log, usually in the
 same entry (`group_commit.py`).
 
+The first caller of a free lock gets a *provisional* turn, without a read barrier, because its HOLD checks all
+that the barrier would. It learns no ticket, since this leader may be deposed. And it need not leave: the leader
+drops it once the key is taken. If an outsider was faster, it joins again like a new caller.
+
 A waiter is dropped when its connection closes, and when it has neither polled nor used its turn for a second.
 If it is alive, it returns with its ticket and regains its place. In the same way, the waiters rebuild their
 queue after a leader change or a migration. The first one to return pauses the queue, so that the others can
@@ -93,6 +97,7 @@ class Waiter:
     ticket: Ticket = NO_TICKET
     turn: bytes | None = None  # The key that it may try.
     knows_turn: bool = False  # A reply has announced the turn to its clerk.
+    is_provisional: bool = False  # No read barrier has confirmed its ticket, so its clerk must not learn that.
     has_left: bool = False  # It stays as a tombstone, so that a delayed request cannot rejoin the line.
     poll: asyncio.Future[None] | None = None
     expiry: asyncio.TimerHandle | None = None
@@ -172,7 +177,11 @@ class LockQueues(Service):
             self._leave(queue, waiter)
         if waiter.has_left:
             return QueueReply(Outcome.WAITING)
-        if waiter.ticket == NO_TICKET:
+        is_alone = len(queue.waiters) == 1 and waiter.ticket == request.ticket == NO_TICKET
+        if is_alone and queue.is_served and not (queue.tokens or queue.pause or request.slots):
+            waiter.is_provisional = True
+            self._join(queue, waiter, NO_TICKET)
+        elif waiter.ticket == NO_TICKET or waiter.is_provisional:
             # A deposed leader must not issue tickets, nor report a lock as held that has been released.
             await self._replica.read_barrier()
             self._replica.check_leader()
@@ -180,6 +189,7 @@ class LockQueues(Service):
             queue, waiter = self._find_or_add(request)
             if waiter.has_left:
                 return QueueReply(Outcome.WAITING)
+            waiter.is_provisional = False
             self._join(queue, waiter, request.ticket)
         if waiter.knows_turn:
             self._revoke_turn(queue, waiter)
@@ -204,7 +214,8 @@ class LockQueues(Service):
         if ordinary_key is not None:
             return QueueReply(Outcome.NOT_A_LOCK, queue.keys.index(ordinary_key))
         if waiter.turn is not None:
-            return QueueReply(Outcome.TURN, queue.keys.index(waiter.turn), waiter.ticket)
+            ticket = NO_TICKET if waiter.is_provisional else waiter.ticket
+            return QueueReply(Outcome.TURN, queue.keys.index(waiter.turn), ticket)
         # If other groups serve some of the keys, this leader cannot see which are free, and gives no turns. It
         # only reports who is first, and who is among as many waiters as there are keys.
         front = queue.line[: len(queue.keys)] if queue.is_scattered and queue.pause is None else []
@@ -439,6 +450,8 @@ class LockQueues(Service):
         elif queue.ordinary_key is not None:
             for waiter in queue.line:
                 waiter.wake()
+        elif queue.tokens and (taker := queue.turns.get(queue.keys[0])) and taker.is_provisional:
+            self._drop(queue, taker)
         else:
             self._give_turns(queue)
 

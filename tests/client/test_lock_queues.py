@@ -8,16 +8,18 @@ from collections import Counter
 from contextlib import suppress
 from itertools import pairwise
 from random import Random
+from unittest import mock
 
 import pytest
 
 from shardkv.client import AsyncShardClerk, ClerkClosed, LockLost, LockTimeout
+from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.lock_queue import OPTIONS
 from shardkv.raft.errors import Busy
 from shardkv.server.lock_queues import LockQueueOptions, LockQueues
 from shardkv.wire.kv import lock_queue
 from shardkv.wire.kv.frames import Limits, MalformedFrame
-from shardkv.wire.kv.lock_queue import Action, Outcome, QueueRequest, Ticket
+from shardkv.wire.kv.lock_queue import NO_TICKET, Action, Outcome, QueueRequest, Ticket
 from tests.sim.loop import world_time
 from tests.sim.workloads.legacy_locks import with_legacy_locks
 from tests.sim.world import World, in_world
@@ -203,6 +205,38 @@ async def test_a_request_that_its_leave_has_overtaken_takes_no_turn(world: World
     await queues.serve(request_of(1, Action.LEAVE))
     await queues.serve(request_of(1))
     assert (await queues.serve(request_of(2, Action.TRY))).outcome is Outcome.TURN
+
+
+@in_world(**ONE_GROUP)
+async def test_a_free_lock_needs_one_request_and_no_read_barrier(world: World) -> None:
+    clerk, group = world.clerk(), (await world.leader(1)).group
+    await take(clerk)
+    with (
+        mock.patch.object(group.lock_queues, "serve", wraps=group.lock_queues.serve) as serve,
+        mock.patch.object(group.replica, "read_barrier", wraps=group.replica.read_barrier) as barrier,
+    ):
+        async with clerk.lock("a"):
+            assert not group.lock_queues.queues
+    assert (serve.call_count, barrier.call_count) == (1, 0)
+
+
+@in_world(**ONE_GROUP)
+async def test_a_provisional_turn_excludes_others_and_reveals_no_unconfirmed_ticket(world: World) -> None:
+    queues = (await world.leader(1)).group.lock_queues
+    assert await queues.serve(request_of(1)) == (Outcome.TURN, 0, NO_TICKET)
+    second = await queues.serve(request_of(2))
+    again = await queues.serve(request_of(1))
+    assert (second.outcome, again.outcome) == (Outcome.WAITING, Outcome.TURN)
+    assert NO_TICKET < again.ticket < second.ticket
+
+
+@in_world(**ONE_GROUP)
+async def test_a_caller_that_fails_in_its_provisional_turn_leaves_the_queue(world: World) -> None:
+    clerk = world.clerk()
+    with mock.patch.object(LeaseKeepAlive, "_try_acquire", side_effect=KeyError), pytest.raises(KeyError):
+        await take(clerk)
+    await asyncio.sleep(0.1)
+    assert not await queues_of(world)
 
 
 @in_world(**ONE_GROUP)

@@ -59,7 +59,7 @@ class QueueReply(NamedTuple):
     outcome: Outcome
     # With WAITING, it is 1 if other groups serve some slots, and so few are ahead that one may be left free.
     slot: int = 0
-    ticket: Ticket = NO_TICKET
+    ticket: Ticket = NO_TICKET  # A TURN without a ticket ends by itself once the key is taken.
 
 
 def lock_keys(name: bytes, slots: int) -> tuple[bytes, ...]:
