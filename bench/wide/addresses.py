@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shardkv.process.secret_file import SECRET
 
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 60.0  # Of each call that has none by default.
@@ -14,3 +17,10 @@ class Site(NamedTuple):
     groups: int = 1
     http_port: int = 0
     redis_port: int = 0
+    secret_file: str = ""  # Backups and restores need it.
+
+    @classmethod
+    def of_cluster(cls, manifest: dict[str, Any]) -> Site:
+        """What a command needs to know of the cluster with this cluster.json."""
+        secret_file = str(Path(manifest["directory"], SECRET))
+        return cls("", ",".join(manifest["controllers"]), len(manifest["groups"]), secret_file=secret_file)

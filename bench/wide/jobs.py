@@ -20,7 +20,9 @@ from typing import Any
 
 from bench.command import ROOT
 from bench.pairs import cluster_of
+from bench.wide.addresses import Site
 from bench.wide.data import TABLE, TEMPORARY, WORK, Data
+from bench.wide.via_command import ViaCommand
 
 TTL_SECONDS = 3600  # No key expires during a run.
 POOL_KEYS = 20  # A job that overwrites keys takes turns among so many.
@@ -226,7 +228,7 @@ async def _deliver(run: Run, follow: Callable[[bytes], Any]) -> None:
         await resolved(wait_for(key))
 
     # A command that watches is a process of its own, so the start of another command would hide its delay.
-    write = run.helper.put if getattr(run.api, "is_command", False) else run.api.put
+    write = run.helper.put if isinstance(run.api, ViaCommand) else run.api.put
     await put_and_wait(run.data.key(TEMPORARY), run.data.value())  # This waits until the watch has begun.
     for _ in run.calls():
         await run.time(put_and_wait, run.data.key(TEMPORARY), run.data.value())
@@ -332,7 +334,7 @@ async def restore(run: Run) -> None:
     run.api.backup(source)
     for _ in run.calls():
         with cluster_of(ROOT, groups=groups, shards=groups) as target:
-            await run.time(run.api.restore, source, target["controllers"])
+            await run.time(ViaCommand(Site.of_cluster(target)).restore, source)
 
 
 async def dump(run: Run) -> None:

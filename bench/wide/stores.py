@@ -118,12 +118,12 @@ def open_cluster(code: Path, groups: int, settings: Settings) -> Iterator[Store]
     port = free_port_base(2)
     proxies = f"--http-port={port}", f"--redis-port={port + 1}"
     with cluster_of(code, *proxies, groups=groups, shards=groups) as manifest:
-        controllers = ",".join(manifest["controllers"])
+        site = Site.of_cluster(manifest)
         if groups > 1:
-            _spread_areas(code, controllers, groups)
-        status = _admin(code, controllers, "status")
+            _spread_areas(code, site.controllers, groups)
+        status = _admin(code, site.controllers, "status")
         leader = next(address for address, each in status["groups"]["1"].items() if each["role"] == "leader")
-        site = Site(leader, controllers, groups, port, port + 1)
+        site = site._replace(leader=leader, http_port=port, redis_port=port + 1)
         with _open_store(code, site, [process["pid"] for process in manifest["processes"]], settings) as store:
             yield store
 

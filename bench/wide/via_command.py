@@ -20,7 +20,6 @@ Word = str | bytes | Path
 class ViaProcess:
     """What the two commands have in common."""
 
-    is_command = True
     _program: list[str]
     _environment: dict[str, str]
 
@@ -52,6 +51,7 @@ class ViaCommand(ViaProcess):
     def __init__(self, site: Site) -> None:
         self._program = [sys.executable, "-m", "shardkv"]
         self._environment = os.environ | {"SHARDKV_CONTROLLERS": site.controllers}
+        self._secret = f"--secret-file={site.secret_file}"
 
     def scan(self, start: bytes, end: bytes, keys: int) -> int:
         return self.run("scan", start, end).count(b"\n")
@@ -102,10 +102,10 @@ class ViaCommand(ViaProcess):
         self.run("undo", prefix, "--since", format_time(since), "--yes")
 
     def backup(self, folder: Path) -> None:
-        self.run("backup", "create", folder)
+        self.run("backup", "create", folder, self._secret)
 
-    def restore(self, folder: Path, controllers: list[str]) -> None:
-        self.run("restore", folder, "--controllers", ",".join(controllers))
+    def restore(self, folder: Path) -> None:
+        self.run("restore", folder, self._secret)
 
     def dump(self, prefix: bytes, file: Path) -> None:
         self.run("dump", "--prefix", prefix, file)
