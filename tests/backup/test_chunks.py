@@ -29,6 +29,7 @@ from shardkv.backup.stores.open import open_store
 from shardkv.backup.stores.store import chunk_name, compress
 from shardkv.cli.commands.restore import restore
 from shardkv.wire.util.text import format_time
+from tests.backup.in_memory import InMemory
 from tests.helpers.cases import examples
 
 Pairs = list[tuple[bytes, bytes]]
@@ -140,3 +141,9 @@ def test_incompressible_content_is_stored_uncompressed(size: int) -> None:
         assert compress(noise)[2] & 6 == 0, "the block is stored uncompressed"
         assert len(compress(text)) < size / 10
         assert len(compress(noise + text)) < size * 1.5
+
+
+@pytest.mark.parametrize("size", [0xFFFE, 0xFFFF, 0x10000, 2 * 0xFFFF])
+def test_uncompressed_blocks_of_any_size_are_read_by_both_libraries(size: int) -> None:
+    noise = random.Random(size).randbytes(size)
+    assert zlib.decompress(compress(noise)) == InMemory().unpack("chunk", None, compress(noise)) == noise

@@ -34,6 +34,7 @@ import errno
 import hashlib
 import os
 import re
+import struct
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
@@ -80,6 +81,9 @@ ZLIB_LEVEL = 1  # In both libraries, higher levels cost more time than the saved
 SAMPLES, SAMPLE_BYTES = 4, 8 << 10  # These samples of the content show whether it is compressible.
 # Content is compressed only if its samples shrink below this fraction of their size.
 MAX_COMPRESSED_FRACTION = 0.9
+ZLIB_HEADER = b"\x78\x01"
+BLOCK_HEADER = struct.Struct("<?HH")  # Whether an uncompressed block is the last, its size, and that inverted.
+MAX_BLOCK_BYTES = 0xFFFF
 
 
 class StoreFull(BackupError):
@@ -230,9 +234,22 @@ def compress(content: bytes) -> bytes:
     sample = b"".join(content[at : at + SAMPLE_BYTES] for at in range(step // 2, len(content), step))
     is_compressible = len(fastest_zlib.compress(sample, ZLIB_LEVEL)) < MAX_COMPRESSED_FRACTION * len(sample)
     if not is_compressible:
-        return zlib.compress(content, zlib.Z_NO_COMPRESSION)  # ISA-L compresses even at its level 0.
+        return _stored_blocks(content)
     compressed: bytes = fastest_zlib.compress(content, ZLIB_LEVEL)
     return compressed
+
+
+def _stored_blocks(content: bytes) -> bytes:
+    """A zlib stream without compression (RFC 1950, and section 3.2.4 of RFC 1951).
+
+    ISA-L compresses even at its level 0, and zlib needs several times as long for this.
+    """
+    pieces: list[bytes | memoryview] = [ZLIB_HEADER]
+    for start in range(0, max(1, len(content)), MAX_BLOCK_BYTES):
+        block = memoryview(content)[start : start + MAX_BLOCK_BYTES]
+        is_last = start + MAX_BLOCK_BYTES >= len(content)
+        pieces += BLOCK_HEADER.pack(is_last, len(block), len(block) ^ MAX_BLOCK_BYTES), block
+    return b"".join([*pieces, fastest_zlib.adler32(content).to_bytes(4)])
 
 
 def chunk_name(digest: str) -> str:
