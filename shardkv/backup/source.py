@@ -32,6 +32,7 @@ from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.rpc.retries import CallResult
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.limits import TokenBucket
+from shardkv.wire.util.tasks import cancel_and_wait
 
 # The stall timeout of one call.
 CALL_TIMEOUT_SECONDS = 10.0
@@ -200,6 +201,7 @@ class GroupView:
         self.incarnation = first.incarnation
         self._dialer, self._first, self._candidates = dialer, first, candidates
         self._cursor = b""  # `pages` has yielded the pairs below this key.
+        self._next_page: asyncio.Task[pb.ViewReply] | None = None
 
     async def pages(self) -> AsyncIterator[PackedPairs]:
         """All pairs in key order, page by page, or after `fail_over` the remaining ones. Raises SourceLost."""
@@ -207,10 +209,14 @@ class GroupView:
         while True:
             pairs = PackedPairs(reply.page)
             self._cursor = pairs.cursor
-            yield pairs
             if pairs.is_finished:
+                yield pairs
                 return
-            reply = await self._page(self._cursor)
+            # The replica reads the next page while the caller works on this one.
+            self._next_page = asyncio.create_task(self._page(self._cursor))
+            await asyncio.sleep(0)  # This lets the task send its request.
+            yield pairs
+            reply = await self._next_page
 
     async def fail_over(self) -> None:
         """Open the same view again, at any replica that still has it. Raises SourceLost."""
@@ -269,6 +275,7 @@ class GroupView:
 
     async def close(self) -> None:
         """Close the view. A replica that does not get the call closes it later by itself."""
+        await cancel_and_wait(self._next_page)
         try:
             await _request_view(self._dialer, self.address, pb.ViewRequest(id=self.id, close=True))
         except BackupError:
@@ -301,7 +308,8 @@ async def open_view(
     except CheckNotStarted as error:
         raise SourceLost(f"no leader among {', '.join(addresses)} could begin a view: {error}") from None
     candidates = [address for address in check.members if address not in excluded]
-    candidates = rng.sample(candidates, len(candidates))
+    # The leader comes last, because it serves the clients, and is already computing its digests.
+    candidates = sorted(rng.sample(candidates, len(candidates)), key=lambda address: address == check.leader)
     try:
         address, first = await _open_at_any(dialer, check, candidates, b"")
     except SourceLost:

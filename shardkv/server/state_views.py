@@ -75,7 +75,7 @@ class SharedView:
     """A reference-counted view of the engine, with the machine's metadata at the same index."""
 
     def __init__(self, machine: ShardMachine) -> None:
-        self.view: View = machine.engine.view()
+        self.view: View = machine.engine.view(fills_cache=False)
         self.clock_ms = machine.clock_ms
         self.config_num = machine.ownership.config_num
         self.incarnation = machine.incarnation

@@ -184,7 +184,8 @@ class Engine(Protocol):
     def middle_key(self, start: bytes, end: bytes) -> bytes | None:
         """A key that divides the bytes in [start, end) about in half, found without a scan. None if unknown."""
 
-    def view(self) -> View: ...
+    def view(self, fills_cache: bool = True) -> View:
+        """Turn off `fills_cache` for one pass over all data, which would evict the blocks that clients read."""
 
     def pinned_bytes(self) -> int:
         """The approximate size of the obsolete data that only open views keep alive."""

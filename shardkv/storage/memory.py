@@ -126,7 +126,7 @@ class MemoryEngine(InMemoryMachine):
         last = self._pairs.bisect_left(end)
         return self._pairs.keys()[(first + last) // 2] if first < last else None
 
-    def view(self) -> MemoryView:
+    def view(self, fills_cache: bool = True) -> MemoryView:
         return MemoryView(self.applied, self._pairs.copy())
 
     def pinned_bytes(self) -> int:

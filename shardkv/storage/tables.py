@@ -252,15 +252,20 @@ class RocksView:
     work: its gets show the old state, but its iterators show the newest.)
 
     An iterator does not read ahead below the furthest point that it has reached in a table. A backup and its
-    digest pass through one view at different speeds, so there is a second iterator for the one that is behind.
+    digest may pass through one view at different speeds, so there is a second iterator for the slower one.
     """
 
     def __init__(
-        self, applied: SnapshotMeta, database: Rdict, failed: Callable[[Exception], Exception]
+        self,
+        applied: SnapshotMeta,
+        database: Rdict,
+        failed: Callable[[Exception], Exception],
+        fills_cache: bool = True,
     ) -> None:
         """The database must not be written during this call. Raises RocksDB's errors."""
         self.applied, self._failed = applied, failed
-        self._iterators: tuple[Any, Any] | None = open_iterator(database), open_iterator(database)
+        ahead, behind = (open_iterator(database, fills_cache=fills_cache) for _ in range(2))
+        self._iterators: tuple[Any, Any] | None = ahead, behind
         self._furthest = b""  # The highest key at which a scan has begun.
 
     def _iterator_for(self, start: bytes) -> Any:

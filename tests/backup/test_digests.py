@@ -16,6 +16,7 @@ from unittest import mock
 import pytest
 
 from bench.live import LiveCluster, attempt
+from shardkv import shardkv_pb2 as pb
 from shardkv.backup.creation.confirmation import SourceDiffers, confirm, confirm_copy
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import (
@@ -29,7 +30,7 @@ from shardkv.backup.manifest import (
 )
 from shardkv.backup.retention import catalog
 from shardkv.backup.retention.catalog import CompletenessCheck
-from shardkv.backup.source import GroupView, SourceLost
+from shardkv.backup.source import GroupView, SourceLost, open_view
 from shardkv.backup.stores.store import Store, chunk_name
 from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
 from shardkv.raft.protocol.space import Space
@@ -213,7 +214,7 @@ def end_scans_early(process: Process) -> None:
     engine = process.group.machine.engine
     assert isinstance(engine, MemoryEngine)
     sound = engine.view
-    engine.view = lambda: EndsEarly(engine.applied, sound()._pairs)  # type: ignore[method-assign]
+    engine.view = lambda **_: EndsEarly(engine.applied, sound()._pairs)  # type: ignore[method-assign]
 
 
 @pytest.fixture(autouse=True)
@@ -334,6 +335,60 @@ async def test_a_backup_lists_the_replicas_whose_digests_match_its_chunks(world:
         manifest.groups[1] = changed
         with pytest.raises(Damaged, match="group 1"):
             await catalog.verify(store, manifest)
+
+
+@pytest.mark.parametrize("fault", ["none", "another is down", "another differs"])
+def test_the_source_computes_digests_only_if_the_others_do_not_all_confirm(fault: str) -> None:
+    @in_world(groups=(1,), controllers=1)
+    async def scenario(world: World) -> None:
+        await filled(world)
+        other, source, leader = sorted(world.of(1), key=lambda process: process.raft.is_leader)
+        if fault == "another is down":
+            world.kill(other, power=False)
+        elif fault == "another differs":
+            end_scans_early(other)
+        polled = set()
+
+        async def watch(address: str, method: str, payload: bytes) -> None:
+            if (
+                method == "kv.check"
+                and (request := pb.CheckRequest.FromString(payload)).id
+                and not request.close
+            ):
+                polled.add(address)
+
+        rng = mock.Mock(sample=lambda *_: [leader.address, source.address, other.address])
+        with mock.patch("shardkv.backup.source.sort_by_rtt", lambda _, addresses: list(addresses)):
+            manifest = await Backup(world.controller, Scripted(watch, world._dialer), InMemory(), rng).create()
+        assert (source.address in polled) == (fault != "none")
+        confirming = {leader.address, source.address} | ({other.address} if fault == "none" else set())
+        assert set(manifest.groups[1].replicas) == confirming
+
+    scenario()
+
+
+@in_world(groups=(1,), controllers=1)
+async def test_a_small_backup_does_not_wait_for_a_whole_interval_between_polls(world: World) -> None:
+    await filled(world)
+    with mock.patch("shardkv.observe.collecting.consistency_check.POLL_INTERVAL_SECONDS", 20.0):
+        began = world_time()
+        await backup_of(world, InMemory(), 1).create()
+    assert world_time() - began < 20.0
+
+
+@in_world(groups=(1,), controllers=1)
+async def test_the_next_page_is_requested_before_the_caller_gets_this_one(world: World) -> None:
+    clerk, requests = world.clerk(), []
+    await asyncio.gather(*(clerk.put(b"k%d" % n, bytes(100_000)) for n in range(10)))
+
+    async def watch(address: str, method: str, payload: bytes) -> None:
+        requests.append(method)
+
+    view = await open_view(Scripted(watch, world._dialer), [each.address for each in world.of(1)], Random(1))
+    requests.clear()
+    await anext(view.pages())
+    assert requests == ["kv.view"]
+    await view.release()
 
 
 @in_world(groups=(1,), controllers=1, replicas=1)

@@ -160,7 +160,7 @@ def test_a_check_sees_the_state_at_its_entry_whatever_shares_its_batch(tmp_path:
 
 def test_a_reply_does_not_depend_on_whether_a_view_was_opened(tmp_path: Path) -> None:
     class NoViews(MemoryEngine):
-        def view(self) -> Any:
+        def view(self, fills_cache: bool = True) -> Any:
             raise OSError("too many open files")
 
     async def scenario() -> None:

@@ -145,6 +145,15 @@ def test_a_cold_scan_reads_many_blocks_at_once(tmp_path: Path, kind: str) -> Non
         assert len(list(found)) == 500 and 0 < reads() - before < 30
 
 
+@pytest.mark.parametrize("fills_cache", [False, True])
+def test_a_view_for_one_pass_leaves_the_cache_alone(tmp_path: Path, fills_cache: bool) -> None:
+    with closing(RocksEngine(tmp_path)) as engine:
+        engine.write([], {b"d%04d" % n: os.urandom(4000) for n in range(500)}, META)
+    with closing(RocksEngine(tmp_path)) as engine:
+        assert len(list(engine.view(fills_cache).scan(b"d"))) == 500
+        assert (engine.property("block-cache-usage") > 1 << 20) == fills_cache
+
+
 def test_a_closed_view_cannot_be_read(tmp_path: Path) -> None:
     with closing(RocksEngine(tmp_path)) as engine:
         view = engine.view()

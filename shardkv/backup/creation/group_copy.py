@@ -1,6 +1,9 @@
 """Copies the view of one group into a backup's chunks, and has the group's replicas confirm them.
 
 All replicas keep the view until the copy ends. So if one is lost, another continues at the same key.
+
+If all other members have the digests of the written chunks, the source has sent the right data, and need not
+read its view a second time for digests of its own. In any other case it does, because its vote may decide.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from shardkv.backup.creation.confirmation import Confirmation, Digests, confirm_
 from shardkv.backup.creation.log_tail import LogTail, StoreChunk
 from shardkv.backup.manifest import Chunker, GroupBackup, ShardDigest
 from shardkv.backup.source import GroupView, SourceLost
-from shardkv.observe.collecting.consistency_check import DigestPolls, GroupCheck
+from shardkv.observe.collecting.consistency_check import DigestPolls, GroupCheck, ReplicaDigests
 from shardkv.state import layout
 from shardkv.state.digests import Digest, Digester, ShardRange
 from shardkv.wire.calls import Dialer
@@ -77,7 +80,9 @@ class GroupCopy:
         polls = None
         try:
             async with self._context.slots:
-                polls = DigestPolls(self._context.dialer, self._view.check)
+                view = self._view
+                standby = view.address if len(view.check.members) > 1 else ""
+                polls = DigestPolls(self._context.dialer, view.check, standby=standby)
                 written = await self._copy()
             await self._confirm(written, polls)
         finally:
@@ -97,7 +102,13 @@ class GroupCopy:
 
         if not polls.is_done:
             self._context.on_note(f"group {self.gid}: all data is read; waiting until the replicas confirm it")
-        check = GroupCheck(self.gid, view.check, await polls.results(may_skip))
+        results = await polls.results(may_skip)
+        if len(view.sources) == 1 and all(each.digests == written for each in results.values()):
+            results[view.address] = ReplicaDigests(dict(written))
+        else:
+            polls.poll_all()
+            results = await polls.results(may_skip)
+        check = GroupCheck(self.gid, view.check, results)
         self.confirmation = confirm_copy(view.sources, written, check)
         self.part.replicas = self.confirmation.replicas
 

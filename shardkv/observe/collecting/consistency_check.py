@@ -36,7 +36,11 @@ from shardkv.wire.util.text import plural
 CALL_TIMEOUT_SECONDS = 5.0
 START_TIMEOUT_SECONDS = 15.0  # The time allowed for finding a leader that starts the check.
 BACKOFF_SECONDS = (0.02, 0.2)  # The backoff between two attempts to start the check.
-POLL_INTERVAL_SECONDS = 0.1  # The interval between two polls of a replica.
+POLL_INTERVAL_SECONDS = 0.1  # The longest interval between two polls of a replica.
+# A replica that is computing is polled again after this share of the time so far, so that a short check ends
+# soon after its digests. The interval is at least `MIN_POLL_SECONDS`.
+POLL_SHARE = 0.05
+MIN_POLL_SECONDS = 0.005
 STALL_TIMEOUT_SECONDS = 30.0  # A replica that makes no progress for this long is not compared.
 # A replica that has not replied for this long counts as silent. A distant one has connected by then.
 SILENT_SECONDS = 2.0
@@ -55,6 +59,7 @@ class StartedCheck:
     config_num: int
     ranges: tuple[ShardRange, ...]
     members: tuple[str, ...]  # The members' addresses.
+    leader: str = ""  # The member that has started the check. It computes its digests without being polled.
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +155,8 @@ async def start_check(
             reason = reply
         elif reply.index:
             ranges = tuple(map(_key_range, reply.shards))
-            return StartedCheck(reply.id, reply.index, reply.config_num, ranges, tuple(reply.members))
+            members = tuple(reply.members)
+            return StartedCheck(reply.id, reply.index, reply.config_num, ranges, members, result.address)
         else:
             reason = f"{result.address}: {reply.why}"
         if result.code is Code.OK:  # The replica has replied, but another may be of more use.
@@ -181,7 +187,8 @@ async def poll_digests(
 ) -> ReplicaDigests:
     """Poll one replica until it has its digests, or stalls for `stall_timeout` seconds. Raises AccessDenied."""
     loop = asyncio.get_running_loop()
-    last_progress, last_progress_at = (-1, -1), loop.time()
+    began_at = loop.time()
+    last_progress, last_progress_at = (-1, -1), began_at
     caller = ReplicaCaller(dialer)
     request = pb.CheckRequest(id=started.id).SerializeToString()
     while True:
@@ -189,11 +196,13 @@ async def poll_digests(
         if result.code is Code.NOT_LEADER:  # The replica has lost the state that it had at that entry.
             return ReplicaDigests(failure="its state was corrupt, and the other replicas are repairing it")
         reply = _parse(result)
+        interval = POLL_INTERVAL_SECONDS
         if isinstance(reply, str):
             reason = _describe_failure(result, reply)
             on_failure(reason)
         else:
             on_progress(reply.pairs)
+            interval = min(interval, max(MIN_POLL_SECONDS, POLL_SHARE * (loop.time() - began_at)))
             if reply.state == pb.COMPLETE:
                 return _digests_from(reply, started)
             behind = reply.applied_index < started.index
@@ -209,7 +218,7 @@ async def poll_digests(
                 last_progress, last_progress_at = progress, loop.time()
         if loop.time() - last_progress_at > stall_timeout:
             return ReplicaDigests(failure=reason)
-        await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        await asyncio.sleep(interval)
 
 
 def _describe_failure(result: CallResult, reason: str) -> str:
@@ -226,20 +235,37 @@ class DigestPolls:
         started: StartedCheck,
         stall_timeout: float = STALL_TIMEOUT_SECONDS,
         on_progress: Callable[[str, int], None] = lambda address, pairs: None,
+        standby: str = "",
     ) -> None:
+        """The member `standby` is polled only after `poll_all`, or once a call to another member has failed.
+
+        A follower computes its digests only if it is polled.
+        """
         self._dialer, self._members, self._on_progress = dialer, started.members, on_progress
+        self._started, self._stall_timeout = started, stall_timeout
         self._now = asyncio.get_running_loop().time
-        self._replied_at = dict.fromkeys(started.members, self._now())
+        self._replied_at: dict[str, float] = {}
         self._failures = dict.fromkeys(started.members, "no reply")  # Why the last failed call has failed.
         self._polls: dict[str, asyncio.Task[ReplicaDigests]] = {}
         for address in started.members:
-            on_reply = partial(self._on_reply, address)
-            on_failure = partial(self._on_failure, address)
-            poll = poll_digests(dialer, address, started, stall_timeout, on_reply, on_failure)
-            self._polls[address] = asyncio.create_task(poll)
+            if address != standby:
+                self._poll(address)
+
+    def poll_all(self) -> None:
+        """Start to poll the standby too."""
+        for address in self._members:
+            if address not in self._polls:
+                self._poll(address)
+
+    def _poll(self, address: str) -> None:
+        self._replied_at[address] = self._now()
+        on_reply, on_failure = partial(self._on_reply, address), partial(self._on_failure, address)
+        poll = poll_digests(self._dialer, address, self._started, self._stall_timeout, on_reply, on_failure)
+        self._polls[address] = asyncio.create_task(poll)
 
     def _on_failure(self, address: str, reason: str) -> None:
         self._failures[address] = reason
+        self.poll_all()
 
     def _on_reply(self, address: str, pairs: int) -> None:
         self._replied_at[address] = self._now()
@@ -257,9 +283,9 @@ class DigestPolls:
         return is_absent(self._dialer, address, self._members)
 
     async def results(self, may_skip: Callable[[str], bool]) -> dict[str, ReplicaDigests]:
-        """Wait for all members, except for a minority for which `may_skip` is true. Raises AccessDenied."""
+        """Wait for the polled members, except a minority for which `may_skip` holds. Raises AccessDenied."""
         while waiting := {address: poll for address, poll in self._polls.items() if not poll.done()}:
-            if 2 * len(waiting) < len(self._polls) and all(map(may_skip, waiting)):
+            if 2 * len(waiting) < len(self._members) and all(map(may_skip, waiting)):
                 break
             await asyncio.wait(waiting.values(), timeout=POLL_INTERVAL_SECONDS)
         return {
