@@ -20,13 +20,10 @@ from random import Random
 from shardkv.raft.errors import CorruptLog
 from shardkv.raft.integrity.salvage import salvage_log
 from shardkv.raft.interfaces import Directory
-from shardkv.raft.protocol.membership import Membership, MembershipHistory
+from shardkv.raft.protocol.membership import SKIPPED_TERMS, Membership, MembershipHistory
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta
 from shardkv.raft.replica import align_log_with_state
 from shardkv.raft.wal import RecoveredLog, open_wal, replace_log
-
-# Recovery skips this many terms, which is more elections than a replica can have missed.
-SKIPPED_TERMS = 1 << 20
 
 
 async def force_single_voter(

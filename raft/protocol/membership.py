@@ -20,6 +20,8 @@ from shardkv.raft.protocol.messages import MAX_NODE, Entry, EntryKind, Index, No
 from shardkv.wire.util.bounded_json import parse_json
 
 MAX_ENCODED_BYTES = 1 << 20  # This limits the size of an encoded membership.
+# `shardkv recover` skips this many terms, which is more elections than a replica can have missed.
+SKIPPED_TERMS = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)

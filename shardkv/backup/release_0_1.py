@@ -31,10 +31,7 @@ from shardkv.raft.wal import BASE, BATCH_HEADER, HARD_STATE, SEGMENT_MAGIC, Reco
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state import commands, layout, machine, writes
 from shardkv.state.machine import JOINS, ShardMachine
-from shardkv.storage.checksums import Checksums
-from shardkv.storage.database import RocksOptions, write_current
 from shardkv.storage.engine import Engine
-from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text_files import UnreadableText, read_text
@@ -168,6 +165,11 @@ class OldReplica:
 
     def copy_state(self, to: Path) -> None:
         """Copy the database to a directory, and convert it to the current format. Raises BackupError."""
+        # Every backup imports this module, and should not pay for importing RocksDB.
+        from shardkv.storage.checksums import Checksums
+        from shardkv.storage.database import RocksOptions, write_current
+        from shardkv.storage.rocks import RocksEngine
+
         rocks = self.directory / "rocks"
         try:
             name = (rocks / "CURRENT").read_text().strip()

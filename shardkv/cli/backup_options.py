@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import wraps
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
 from pathlib import Path
 from typing import TypeVar
 
 import click
-from rich.progress import (
-    BarColumn,
-    DownloadColumn,
-    Progress,
-    TextColumn,
-    TimeElapsedColumn,
-    TransferSpeedColumn,
-)
 
 from shardkv.backup.stores.encryption import EncryptedStore, read_key_file
 from shardkv.backup.stores.open import open_store
@@ -96,15 +90,21 @@ def print_note(line: str) -> None:
     click.echo(f"backup: {line}", err=True)
 
 
-def transfer_bar() -> Progress:
-    """Return a progress bar for bytes, which shows only on a terminal."""
-    return Progress(
-        TextColumn("{task.description}"),
-        BarColumn(),
-        DownloadColumn(),
-        TransferSpeedColumn(),
-        TimeElapsedColumn(),
+@contextmanager
+def transfer_bars(*labels: str) -> Iterator[list[Callable[[int], None]]]:
+    """Show a progress bar for each label, but only on a terminal. Yields a function for each to add bytes."""
+    if not sys.stdout.isatty():
+        yield [lambda size: None] * len(labels)
+        return
+    from rich import progress  # It is slow to import.
+
+    with progress.Progress(
+        progress.TextColumn("{task.description}"),
+        progress.BarColumn(),
+        progress.DownloadColumn(),
+        progress.TransferSpeedColumn(),
+        progress.TimeElapsedColumn(),
         console=console(),
         transient=True,
-        disable=not console().is_terminal,
-    )
+    ) as bars:
+        yield [partial(bars.advance, bars.add_task(label, total=None)) for label in labels]

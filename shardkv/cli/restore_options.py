@@ -15,11 +15,9 @@ from typing import TypeVar
 import click
 from click.core import ParameterSource
 
-from shardkv.backup.restoring._cut_window import IncompleteCut
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, TargetTime
 from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
-from shardkv.cli.times import parse_iso_time
 from shardkv.wire.util.scratch import locked_directory
 from shardkv.wire.util.text import format_time
 
@@ -78,6 +76,8 @@ async def run_at_complete_time(
 
     Each attempt gets a new directory in `scratch`. One that fails in this way has not written to the cluster.
     """
+    from shardkv.backup.restoring._cut_window import IncompleteCut  # It imports RocksDB.
+
     requested_ms = point.time_ms
     while True:  # Each attempt has an earlier time, and that of the backup is complete.
         try:
@@ -95,6 +95,8 @@ def parse_target_time(context: click.Context, parameter: click.Parameter, value:
         return None
     if value == LATEST:
         return LATEST
+    from shardkv.cli.times import parse_iso_time  # It imports the whole clerk.
+
     try:
         at_ms = parse_iso_time(parameter, value)
         format_time(at_ms)  # This raises if the time zone shifts the time out of the years 1 to 9999.

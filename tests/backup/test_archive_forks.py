@@ -12,7 +12,7 @@ from shardkv.backup.history.account_records import AccountRecord, write_record
 from shardkv.backup.history.archive import Watermark, watermark_name
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
-from shardkv.raft.membership.recover import SKIPPED_TERMS
+from shardkv.raft.protocol.membership import SKIPPED_TERMS
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.wire.util.text import format_time

@@ -14,7 +14,7 @@ from shardkv.backup.retention import catalog, gc_lock, incident_holds
 from shardkv.backup.retention.removal_notices import NOTICE_PREFIX
 from shardkv.backup.retention.reserve import RESERVE_BYTES, write_reserve
 from shardkv.backup.stores.store import StoreFull, chunk_name
-from shardkv.raft.membership.recover import SKIPPED_TERMS
+from shardkv.raft.protocol.membership import SKIPPED_TERMS
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from tests.backup.archived_logs import puts, restored, single_group_log
 from tests.backup.in_memory import InMemory

@@ -15,7 +15,7 @@ from shardkv.backup.restoring.incident_advice import (
 )
 from shardkv.backup.restoring.incident_times import Timeline
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, choose_restore_point, cluster_of
-from shardkv.raft.membership.recover import SKIPPED_TERMS
+from shardkv.raft.protocol.membership import SKIPPED_TERMS
 from shardkv.wire.util.text import format_time
 from tests.backup.archived_logs import HOUR, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory

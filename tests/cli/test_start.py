@@ -51,6 +51,11 @@ def test_a_call_imports_nothing_of_the_server(command: str) -> None:
     assert not imported_by(command, "--help") & HEAVY
 
 
+def test_a_backup_imports_neither_the_restore_nor_the_clerk() -> None:
+    unwanted = {"rocksdict", "rich", "shardkv.raft.replica", "shardkv.client.clerk"}
+    assert not imported_by("backup", "create", "--help") & unwanted
+
+
 def test_the_root_help_imports_no_command() -> None:
     assert not imported_by("--help") & {*HEAVY, "shardkv.cli.commands", "shardkv.client"}
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.source import SourceLost
 from shardkv.observe.collecting.consistency_check import GroupCheck
-from shardkv.observe.diagnosing.folding import MAX_SIMILAR
+from shardkv.observe.symptoms.phrases import MAX_SIMILAR
 from shardkv.state.digests import Digest, ShardRange
 from shardkv.wire.util.text import format_ranges
 

@@ -47,7 +47,6 @@ from shardkv.backup.stores.clusters import GroupIdentity, groups_of
 from shardkv.backup.stores.encryption import check_store_key
 from shardkv.backup.stores.store import Store
 from shardkv.observe.collecting.overview import fetch_overview
-from shardkv.observe.diagnosing.diagnosis import unwritable_groups
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid
 from shardkv.wire.calls import Dialer
@@ -84,7 +83,7 @@ class Backup:
         store: Store,
         rng: Random,
         rate: float = 0.0,
-        on_progress: Callable[[BackupProgress], None] = lambda progress: None,
+        on_progress: Callable[[int], None] = lambda size: None,
         on_note: Callable[[str], None] = lambda note: None,
         login: Login | Operator | None = None,
     ) -> None:
@@ -92,7 +91,8 @@ class Backup:
 
         `login` is the dialer's login, unless it uses TLS. The controllers encrypt their state for it.
 
-        `on_note` is called with a message for the user if the backup has to wait or to start again.
+        `on_progress` is called with each change of `progress.read`. `on_note` is called with a message for the
+        user if the backup has to wait or to start again.
         """
         self._controller, self._dialer, self._store, self._rng = controller, dialer, store, rng
         self._throttle = Throttle(rate)
@@ -262,6 +262,8 @@ class Backup:
 
     async def _explain(self, error: NoCut | ControllerUnavailable, copy_set: CopySet) -> str:
         """Describe why there is no cut, with the causes that the replicas report."""
+        from shardkv.observe.diagnosing.diagnosis import unwritable_groups  # It is slow to import.
+
         if isinstance(error, ControllerUnavailable):
             return str(error)
         reasons = {error.gid: str(error)}
@@ -300,11 +302,12 @@ class Backup:
 
     async def _on_read(self, size: int) -> None:
         self.progress.read += size
-        self._on_progress(self.progress)
+        self._on_progress(size)
         await self._throttle.take(size)
 
     def _on_discarded(self, size: int) -> None:
         self.progress.read -= size
+        self._on_progress(-size)
 
     async def _store_chunk(self, content: bytes) -> str:
         digest, written_bytes = await self._chunks.write(content)

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from shardkv.backup.history.archive import ArchivedGroup, Segment, read_watermark
 from shardkv.backup.manifest import GroupBackup, Manifest
 from shardkv.backup.stores.store import Store
-from shardkv.raft.membership.recover import SKIPPED_TERMS
+from shardkv.raft.protocol.membership import SKIPPED_TERMS
 from shardkv.raft.protocol.messages import Term
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.state.ownership import Ownership, State

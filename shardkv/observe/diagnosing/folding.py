@@ -15,13 +15,12 @@ from typing import TypeVar
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.node_advice import planner_text
-from shardkv.observe.symptoms.phrases import topic_of
+from shardkv.observe.symptoms.phrases import MAX_SIMILAR, topic_of
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.wire.util.text import format_ranges, plural
 
 MAX_UNFOLDED_GROUPS = 8  # A cluster with no more groups is shown in full.
-MAX_SIMILAR = 3  # Up to this many similar messages are all shown.
 
 _Text = TypeVar("_Text", bound=str)
 _Naming = Callable[[Iterable[Problem]], str]  # This names the subjects of some problems.

@@ -15,6 +15,8 @@ import re
 from collections.abc import Hashable, Iterable, Iterator
 from typing import Self
 
+MAX_SIMILAR = 3  # Up to this many similar messages are all shown.
+
 
 class Phrase(str):
     """A text with its facts. It is a `str`, so code that only shows it can treat it as one."""
