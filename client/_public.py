@@ -73,7 +73,7 @@ from shardkv.client.watches.manager import Change, Reset, Synced
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.versions import ANY_VERSION
 from shardkv.wire.security.auth import Login, Operator
-from shardkv.wire.security.tls import BadCertificate, Tls
+from shardkv.wire.security.tls import BadCertificate, Tls  # A dialer would otherwise load this module late.
 
 __all__ = [
     "ANY_VERSION",

@@ -64,7 +64,7 @@ from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Status
-from shardkv.wire.kv.watches import Span
+from shardkv.wire.kv.transactions import Span
 from shardkv.wire.rpc._optional_members import has_real_time, set_cluster, start_call_of
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait

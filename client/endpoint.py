@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Self, TypeVar
+from dataclasses import replace
+from typing import NamedTuple, Self, TypeVar
 
 from shardkv.client.errors import OutcomeUnknown
 from shardkv.client.requests import DEFAULT_TIMEOUT, check_controllers, check_default_timeout
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.secrets import parse_secret_file
-from shardkv.wire.security.tls import Tls
+from shardkv.wire.security.tls_contexts import Tls
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.text_files import UnreadableText, read_entries, read_text
 
@@ -118,8 +118,7 @@ class ClerkBase:
 # ---- Parsing the URL and the environment
 
 
-@dataclass(frozen=True, slots=True)
-class Endpoint:
+class Endpoint(NamedTuple):
     """The arguments for the constructor of a clerk."""
 
     controllers: tuple[str, ...]

@@ -27,7 +27,7 @@ from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import Operation, TransactionOperation, Waiter, last_unfinished
 from shardkv.client.span_index import SpanIndex
 from shardkv.wire.kv.frames import DELETE_RANGE, FIRST_KEY, GET, Status, pack_range
-from shardkv.wire.kv.watches import Span
+from shardkv.wire.kv.transactions import Span
 
 HELD_REASON = "an earlier write of this clerk has to end first"
 

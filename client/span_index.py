@@ -6,7 +6,7 @@ from bisect import bisect_left, insort
 from typing import Generic, TypeVar
 
 from shardkv.shardctrler.shard_map import inside
-from shardkv.wire.kv.watches import Span
+from shardkv.wire.kv.transactions import Span
 
 T = TypeVar("T")
 

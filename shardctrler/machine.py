@@ -23,7 +23,8 @@ from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionClock, SessionEntry
 from shardkv.shardctrler import nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
-from shardkv.shardctrler.balance.state import DRY_RUN, ON, BalancerState, OperationRecord
+from shardkv.shardctrler.balance.modes import DRY_RUN, ON
+from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.codec import (
     ShardEncoder,
     change_from_pb,

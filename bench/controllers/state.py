@@ -10,7 +10,8 @@ from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.balance.state import OFF, OperationRecord
+from shardkv.shardctrler.balance.modes import OFF
+from shardkv.shardctrler.balance.state import OperationRecord
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.machine import LEVEL, ControllerMachine
 from shardkv.shardctrler.shard_map import Change

@@ -27,7 +27,7 @@ from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login, Operator
-from shardkv.wire.security.tls import Tls
+from shardkv.wire.security.tls_contexts import Tls
 
 T = TypeVar("T")
 

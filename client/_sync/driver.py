@@ -49,7 +49,7 @@ from shardkv.wire.rpc._optional_members import can_open_blocking
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login, Operator
-from shardkv.wire.security.tls import Tls
+from shardkv.wire.security.tls_contexts import Tls
 from shardkv.wire.util.extras import install_advice
 
 T = TypeVar("T")

@@ -53,8 +53,7 @@ from shardkv.wire.kv.reservations import (
     pack_request,
     unpack_reply,
 )
-from shardkv.wire.kv.transactions import Body
-from shardkv.wire.kv.watches import Span
+from shardkv.wire.kv.transactions import Body, Span
 from shardkv.wire.rpc.retries import CallResult, Retries
 from shardkv.wire.util.tasks import resolve
 

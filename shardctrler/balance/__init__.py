@@ -21,5 +21,5 @@ so that the limits survive a change of leader. The rules consult these files:
     cooldowns.py        what the last hour's operations forbid, so that no shard moves back and forth
     move_limits.py      how many moves a group or machine may take part in
 
-`options.py` has the tuning values, and `heat.py` turns the same reports into the heat map.
+`options.py` has the tuning values, and `modes.py` the modes. `heat.py` turns the reports into the heat map.
 """

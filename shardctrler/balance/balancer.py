@@ -23,8 +23,9 @@ from shardkv.shardctrler.balance.decision import BalanceOperation, ClusterStatis
 from shardkv.shardctrler.balance.disks import Disk
 from shardkv.shardctrler.balance.heat import HeatMap
 from shardkv.shardctrler.balance.loads import LoadStatistics, PackedLoads, Window
+from shardkv.shardctrler.balance.modes import DRY_RUN, OFF
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF
+from shardkv.shardctrler.balance.state import BALANCER_SESSION
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, ShardId, quote_key

@@ -11,10 +11,10 @@ from bisect import bisect_right
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from shardkv.shardctrler.balance.modes import DRY_RUN, MODES
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_shard
 from shardkv.shardctrler.shard_map import Change, Config, Gid, ShardId
 
-OFF, DRY_RUN, ON = MODES = ("off", "dry-run", "on")
 HOUR_MS = 3_600_000
 MIN_MOVE_RATE = 100_000  # In bytes per second. Below this, a migration would seem to have stopped.
 # The balancer's requests are made by this user, in this session.

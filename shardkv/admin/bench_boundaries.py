@@ -18,7 +18,7 @@ from shardkv.admin.session import Session
 from shardkv.client import AsyncShardClerk
 from shardkv.observe.collecting.overview import POLL_INTERVAL_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.balance.state import ON
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Config, Gid, Shard

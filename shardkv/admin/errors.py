@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from shardkv.process.secret_file import BadSecretFile
-from shardkv.wire.security.tls import BadCertificate
+from shardkv.wire.security.tls_contexts import BadCertificate
 from shardkv.wire.upgrades import with_upgrade_hint
 from shardkv.wire.util.os_errors import describe_os_error
 

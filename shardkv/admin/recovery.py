@@ -26,7 +26,7 @@ from shardkv.process.child import STOP_SECONDS
 from shardkv.process.directory.identity import Identity, read_identity
 from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
 from shardkv.process.directory.recovered_members import record_recovery
-from shardkv.process.file_names import ABANDONED, IDENTITY, NODE_FILE, REINSTATED
+from shardkv.process.file_names import ABANDONED, IDENTITY, NODE_FILE
 from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.process.serving.wiring import store_of
 from shardkv.raft.disk import RealDirectory
@@ -39,6 +39,7 @@ from shardkv.raft.replica import membership_of, wall_ms
 from shardkv.server.recovery.tail import Takeover, unproven_takeovers
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
+from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.state.machine import ShardMachine, recovery_command
 from shardkv.wire.rpc.resolver import is_missing_name

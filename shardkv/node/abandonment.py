@@ -51,10 +51,10 @@ from typing import Protocol, TypeVar
 from google.protobuf.message import DecodeError
 
 from shardkv.process.directory import recovered_members
-from shardkv.process.file_names import ABANDONED, RECOVERED_MEMBERS, REINSTATED
+from shardkv.process.file_names import ABANDONED, RECOVERED_MEMBERS
 from shardkv.raft.protocol.membership import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import NodeOptions
+from shardkv.shardctrler.nodes.options import REINSTATED, NodeOptions
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
 from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.retries import CallResult

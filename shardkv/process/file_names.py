@@ -30,8 +30,6 @@ A node's directory has its own `accounts` and `audit.log`, and these:
                                 with the secret of that time
 """
 
-from shardkv.shardctrler.nodes.options import REINSTATED as REINSTATED
-
 ABANDONED = "abandoned"  # A node does not start a replica whose directory has this file.
 FOUNDING = "founding"  # A node gives the first controllers of a cluster this file.
 IDENTITY = "identity.json"

@@ -33,7 +33,7 @@ from shardkv.process.child import STOP_SECONDS, exit_reason, portable_environmen
 from shardkv.process.file_names import IDENTITY, LOG_FILE
 from shardkv.process.secret_file import MANIFEST, SECRET, fresh_secret, write_secrets
 from shardkv.raft.file_permissions import make_directory
-from shardkv.shardctrler.balance.state import DRY_RUN
+from shardkv.shardctrler.balance.modes import DRY_RUN
 from shardkv.wire.util.address import HTTP_PORT, split_address
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_file

@@ -142,6 +142,7 @@ PURE = {
     "raft/errors.py",
     "raft/sessions.py",
     "shardctrler/balance/state.py",
+    "shardctrler/balance/modes.py",
     "shardctrler/balance/options.py",
     "shardctrler/balance/rules.py",
     "shardctrler/balance/cooldowns.py",

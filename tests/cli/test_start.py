@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -34,10 +35,11 @@ print(*sys.modules, file=sys.stderr)
 """
 
 
-def imported_by(*arguments: str) -> set[str]:
+def imported_by(*arguments: str, **environment: str) -> set[str]:
     """The modules that a run of the command has imported when it ends."""
     run = subprocess.run(
         [sys.executable, "-c", SHOW.format(arguments=list(arguments))],
+        env=os.environ | environment,
         capture_output=True,
         text=True,
         check=True,
@@ -54,6 +56,44 @@ def test_a_call_imports_nothing_of_the_server(command: str) -> None:
 def test_a_backup_imports_neither_the_restore_nor_the_clerk() -> None:
     unwanted = {"rocksdict", "rich", "shardkv.raft.replica", "shardkv.client.clerk"}
     assert not imported_by("backup", "create", "--help") & unwanted
+
+
+# A command on one key spends most of its time on imports. Before you raise this limit, try to do without.
+MAX_OWN_MODULES = 145
+FEATURES = ("_async", "change_history", "coordination", "mirrors", "namespace", "queues", "snapshots", "undo")
+NOT_FOR_ONE_KEY = {
+    *(f"shardkv.client.{feature}" for feature in (*FEATURES, "ranges", "watches", "txn.buffer")),
+    *("shardkv.wire.kv.watches", "shardkv.wire.security.certificate_checks", "shardkv.wire.security.tls"),
+    *("cryptography", "decimal", "importlib.metadata", "rich", "sortedcontainers", "tempfile"),
+}
+
+
+def test_a_command_on_one_key_imports_few_modules(shardkv_cluster, shardkv_clerk) -> None:
+    for line in ("put a 1", "incr a", "get a", "get a -o json", "get absent", "put b 1", "delete b"):
+        loaded = imported_by(*line.split(), **shardkv_cluster.environment)
+        assert not loaded & (NOT_FOR_ONE_KEY | HEAVY), line
+        assert len([name for name in loaded if name.startswith("shardkv.")]) <= MAX_OWN_MODULES, line
+    assert shardkv_clerk.multi_get(["a", "b"]) == {"a": b"2", "b": None}
+
+
+def test_a_command_on_a_range_imports_only_its_part_of_the_clerk(shardkv_cluster) -> None:
+    loaded = imported_by("scan", **shardkv_cluster.environment)
+    assert {name for name in loaded if name.startswith("shardkv.client._sync.")} == {
+        f"shardkv.client._sync.{part}"
+        for part in ("driver", "single_keys", "snapshots", "transactions", "keys")
+    }
+
+
+@pytest.mark.parametrize("name", ["ShardClerk", "AsyncShardClerk", "ShardKVError"])
+def test_a_program_gets_the_whole_client_at_once(name: str) -> None:
+    """An upgrade may replace the package under a running program, so a later import could mix two releases."""
+    code = f"import sys; from shardkv import {name}; print(*sys.modules)"
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+    files = (path.relative_to(ROOT).with_suffix("") for path in (ROOT / "client").rglob("*.py"))
+    client = {".".join(("shardkv", *file.parts)).removesuffix(".__init__") for file in files}
+    missing = {*client, "shardkv.wire.security.tls"} - set(run.stdout.split())
+    for_front_ends = ("internal", "internal_driver", "pipelining", "txn.idempotent")  # No clerk imports these.
+    assert missing <= {f"shardkv.client.{module}" for module in for_front_ends}
 
 
 def test_the_root_help_imports_no_command() -> None:

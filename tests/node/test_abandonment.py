@@ -13,11 +13,11 @@ from shardkv.node import agent as agents
 from shardkv.node.abandonment import INVITATION, NOTICE_CALLS, QUESTION, Channel, fingerprint
 from shardkv.node.agent import NodeAgent
 from shardkv.process.directory import recovered_members
-from shardkv.process.file_names import ABANDONED, NODE_FILE, RECOVERED_MEMBERS, REINSTATED
+from shardkv.process.file_names import ABANDONED, NODE_FILE, RECOVERED_MEMBERS
 from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.protocol.membership import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes.options import OPTIONS, REINSTATED
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.security.secrets import Secrets
 from tests.sim import loop

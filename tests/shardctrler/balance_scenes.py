@@ -5,8 +5,9 @@ from dataclasses import replace
 from shardkv.shardctrler.balance.balancer import operation_to_pb
 from shardkv.shardctrler.balance.disks import Disk
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
-from shardkv.shardctrler.balance.state import ON, BalancerState
+from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.shardctrler.load_reports import MB, START_MS

@@ -10,8 +10,9 @@ from shardkv.raft.errors import NotLeader
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import Balancer
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.balance.rules import ClusterStatistics
-from shardkv.shardctrler.balance.state import ON, BalancerState
+from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.locating.split_merge_gate import SplitMergeGate
 from shardkv.shardctrler.machine import LEVEL
 from shardkv.shardctrler.shard_map import Config, Group, Shard

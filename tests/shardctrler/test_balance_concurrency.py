@@ -11,8 +11,8 @@ from shardkv.shardctrler.balance.balancer import window_from_report
 from shardkv.shardctrler.balance.decision import BalanceOperation, Decision
 from shardkv.shardctrler.balance.liveness import ExcludedGroups
 from shardkv.shardctrler.balance.loads import Peak, ShardLoad
+from shardkv.shardctrler.balance.modes import DRY_RUN, ON
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.state import DRY_RUN, ON
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.shard_map import Group
 from tests.helpers.waiting import eventually

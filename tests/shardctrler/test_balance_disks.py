@@ -6,9 +6,10 @@ from dataclasses import replace
 
 from shardkv.shardctrler.balance.disks import Disk
 from shardkv.shardctrler.balance.loads import ShardLoad
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import Decision, decide, max_moves_per_hour
-from shardkv.shardctrler.balance.state import ON, BalancerState, OperationRecord
+from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from tests.shardctrler.load_reports import MB, four_shards, statistics_of, windows_of
 from tests.sim.models.balance_model import START_MS
 

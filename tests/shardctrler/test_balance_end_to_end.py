@@ -10,8 +10,9 @@ import pytest
 
 from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.balance.modes import DRY_RUN, OFF, ON
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF, ON
+from shardkv.shardctrler.balance.state import BALANCER_SESSION
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.shard_map import Change
 from tests.helpers.cases import cases

@@ -16,9 +16,10 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance import balancer, rules
 from shardkv.shardctrler.balance.balancer import operation_to_pb, window_from_report
 from shardkv.shardctrler.balance.loads import LoadStatistics, Peak, ShardLoad, Window
+from shardkv.shardctrler.balance.modes import DRY_RUN, OFF, ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
-from shardkv.shardctrler.balance.state import DRY_RUN, OFF, ON, BalancerState, OperationRecord
+from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.helpers.cases import cases

@@ -13,9 +13,10 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import operation_to_pb
 from shardkv.shardctrler.balance.loads import Peak, ShardLoad
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import BalanceOperation, ClusterStatistics, decide
-from shardkv.shardctrler.balance.state import ON, BalancerState, OperationRecord
+from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Config, Group, Shard

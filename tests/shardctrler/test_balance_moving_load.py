@@ -11,9 +11,9 @@ import pytest
 
 from shardkv import AsyncQueue
 from shardkv.server.reports.key_survival import MAX_WITNESSES, KeySurvival
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.split_keys import find_split_key, has_sequential_keys, hot_key
-from shardkv.shardctrler.balance.state import ON
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.kv.frames import after_prefix
 from tests.helpers.cases import cases

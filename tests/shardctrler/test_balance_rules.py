@@ -19,6 +19,7 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import Balancer
 from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
+from shardkv.shardctrler.balance.modes import DRY_RUN, OFF, ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import (
     BalanceOperation,
@@ -27,7 +28,7 @@ from shardkv.shardctrler.balance.rules import (
     has_sequential_keys,
     hot_key,
 )
-from shardkv.shardctrler.balance.state import DRY_RUN, OFF, ON, BalancerState, OperationRecord
+from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.machine import (
     ControllerMachine,
     _decode_balancer_state,

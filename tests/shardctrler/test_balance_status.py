@@ -2,7 +2,8 @@
 
 import asyncio
 
-from shardkv.shardctrler.balance.state import ON, OperationRecord
+from shardkv.shardctrler.balance.modes import ON
+from shardkv.shardctrler.balance.state import OperationRecord
 from tests.shardctrler.load_reports import START_MS, balancer_of, four_shards
 
 

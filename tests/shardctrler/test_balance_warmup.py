@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.balance.modes import DRY_RUN
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.state import DRY_RUN
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.shardctrler.load_reports import START_MS, balancer_of
 

@@ -12,7 +12,7 @@ from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.balance.state import ON
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine
 from tests.sim.environment.disk import SimDisk
 from tests.sim.processes import CONTROLLER

@@ -17,9 +17,10 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance import rules
 from shardkv.shardctrler.balance.liveness import ExcludedGroups, Liveness
 from shardkv.shardctrler.balance.loads import LoadStatistics, Peak, ShardLoad, Window
+from shardkv.shardctrler.balance.modes import DRY_RUN, ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
-from shardkv.shardctrler.balance.state import DRY_RUN, ON, BalancerState, OperationRecord
+from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.shardctrler.load_reports import (
     HOUR,

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.state import ON
 from tests.helpers.cases import cases
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world

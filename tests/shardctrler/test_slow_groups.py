@@ -17,8 +17,9 @@ from shardkv.server.reports.load_reports import LatencyMonitor
 from shardkv.server.writes.backpressure import Outcome, WriteBacklog
 from shardkv.shardctrler.balance.balancer import operation_to_pb
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
-from shardkv.shardctrler.balance.state import ON, BalancerState, OperationRecord
+from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.kv.frames import PUT, WRITE
 from tests.server.sample_frames import frame as written

@@ -24,8 +24,8 @@ from shardkv.client import (
 )
 from shardkv.server.migration.pacing import Pacer
 from shardkv.server.reports import load_reports
+from shardkv.shardctrler.balance.modes import OFF, ON
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.state import OFF, ON
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
 from tests.sim.faults.strikes import StrikingFaults, short_session_pages

@@ -16,10 +16,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass
 from enum import IntEnum, auto
 from itertools import chain, zip_longest
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardkv.wire.rpc._optional_members import Candidate as Candidate
 from shardkv.wire.rpc._optional_members import candidates_of as candidates_of
@@ -63,8 +62,7 @@ class Stage(IntEnum):
     DENIED = auto()  # The server does not accept our login.
 
 
-@dataclass(frozen=True, slots=True)
-class Failure:
+class Failure(NamedTuple):
     """Why an attempt at one IP address has failed."""
 
     ip: str

@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from socket import gaierror
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from shardkv.wire.calls import (
     BACKGROUND_CALLS,
@@ -60,11 +60,14 @@ from shardkv.wire.rpc.stream import (
     tcp_min_rtt,
 )
 from shardkv.wire.security.auth import LOGIN, Credentials, Login, Member, NodeLogin
-from shardkv.wire.security.client_contexts import RefreshingContexts
-from shardkv.wire.security.tls import Tls, TlsFiles, abort_when_revoked, client_context_factory
+from shardkv.wire.security.tls_contexts import Refreshable, Tls
 from shardkv.wire.util import backoff
 from shardkv.wire.util.address import host_of, split_address
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
+
+if TYPE_CHECKING:
+    from shardkv.wire.security.client_contexts import RefreshingContexts
+    from shardkv.wire.security.tls import TlsFiles
 
 log = logging.getLogger(__name__)
 
@@ -152,9 +155,13 @@ class _ClientStream(Stream):
                 return
             self._connection.rtt_seconds = self.keepalive.rtt_seconds
         self._channel = Channel.of(transport)
-        abort_when_revoked(self, transport)
         self.failure_type = HandshakeFailed
         if transport.get_extra_info("ssl_object") is not None:
+            from shardkv.wire.security.tls import (
+                abort_when_revoked,
+            )  # It has made the context, so it is loaded.
+
+            abort_when_revoked(self, transport)
             # With TLS 1.3, the handshake ends for us before the server verifies our certificate.
             self.failure_reason = f"{CLOSED_BEFORE_LOGIN}: {SUSPECT_CERTIFICATE}, {OTHER_CERTIFICATE_FAULTS}"
             self.failure_type = CertificateRejected
@@ -746,7 +753,7 @@ class Connection:
         self._no_messages_until = 0.0
 
     def on_certificate_rejected(self) -> None:
-        if isinstance(self._tls, RefreshingContexts):
+        if isinstance(self._tls, Refreshable):
             self._tls.on_rejected()
 
     def on_rejected(self, stream: _ClientStream, reason: str, denied: bool) -> None:
@@ -786,7 +793,7 @@ class Connection:
         if not stream.is_welcomed:
             reason += self._describe_stale_ips()
         self._no_dial_until = self._loop.time() + RETRY_SECONDS
-        if stream.failure_type is ConnectionBroken and isinstance(self._tls, RefreshingContexts):
+        if stream.failure_type is ConnectionBroken and isinstance(self._tls, Refreshable):
             # Count the delay from the last handshake, so that an old stream is replaced at once. A revocation
             # breaks all streams together, and callers that try each replica only once would otherwise fail
             # without having tried the renewed certificate.
@@ -823,7 +830,7 @@ class Connection:
 
 async def _refresh(tls: Callable[[], ssl.SSLContext] | None) -> None:
     """Load a client's TLS files if they have changed. A server polls its files instead."""
-    if isinstance(tls, RefreshingContexts):
+    if isinstance(tls, Refreshable):
         await tls.refresh()
 
 
@@ -845,7 +852,12 @@ class TcpDialer:
         """Create a dialer without connecting. Raises BadCertificate."""
         self._credentials = login
         self.founding = founding or FoundingId()
-        self._tls = client_context_factory(tls)
+        self._tls: Callable[[], ssl.SSLContext] | None = None
+        if tls is not None:
+            # A command without TLS starts sooner without this module.
+            from shardkv.wire.security.tls import client_context_factory
+
+            self._tls = client_context_factory(tls)
         # The cluster id may be set after the first call, because every server accepts an empty one.
         self.cluster = cluster
         self.lookup_seconds = 0.0  # See `lookups.wait_for_lookup`.

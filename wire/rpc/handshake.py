@@ -60,7 +60,7 @@ from shardkv.wire.security.auth import (
     serial_number,
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, client_proof, is_server_proof, key_id
-from shardkv.wire.security.tls import certificate_hash
+from shardkv.wire.security.tls_contexts import certificate_hash
 from shardkv.wire.upgrades import OLD_CLERK, UPGRADE_FIRST
 
 # The gRPC caller whose call the current task serves. A stream that the task opens with a user's login names it.

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address
 from queue import Empty, SimpleQueue
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from shardkv.wire.util import tasks
 from shardkv.wire.util.daemon_calls import start_daemon, unpatched
@@ -59,22 +59,19 @@ StartLookup = Callable[[str, Callable[[LookupResult], None]], None]
 """Starts the lookup of a host. The callback gets its IP addresses or its error, on any thread."""
 
 
-@dataclass(frozen=True, slots=True)
-class LookupFailure:
+class LookupFailure(NamedTuple):
     """Why a host name has no current addresses."""
 
     text: str
     is_missing: bool = False  # The name server has replied that the name does not exist.
 
 
-@dataclass(frozen=True, slots=True)
-class _Known:
+class _Known(NamedTuple):
     ips: list[str]
     resolved_at: float
 
 
-@dataclass(frozen=True, slots=True)
-class _Failed:
+class _Failed(NamedTuple):
     failure: LookupFailure
     first_at: float  # Since this time, all lookups have failed in this way.
     last_at: float

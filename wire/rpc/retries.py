@@ -19,9 +19,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from math import inf
 from random import Random
+from typing import NamedTuple
 
 from shardkv.wire.calls import Code, Dialer, Rejection, Unreachable, parse_reply
 from shardkv.wire.rpc.attempts import Stalled, attempt
@@ -37,8 +37,7 @@ def describe_redirect(address: str, leader: str) -> str:
     return f"no reply from the leader {leader} ({address}: not the leader)"
 
 
-@dataclass(frozen=True, slots=True)
-class CallResult:
+class CallResult(NamedTuple):
     """The result of one attempt. Without a valid reply, the code is `Code.STOPPED`, and `error` says why."""
 
     address: str

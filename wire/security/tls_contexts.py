@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, runtime_checkable
 
 from shardkv.wire.util.text_files import read_text
 
@@ -40,6 +40,15 @@ def certificate_hash(encoded: bytes) -> bytes:
 
 class BadCertificate(Exception):
     """A TLS file is missing or corrupt, or the files do not belong together. The message names them."""
+
+
+@runtime_checkable
+class Refreshable(Protocol):
+    """What a dialer needs of `client_contexts.py::RefreshingContexts`, which takes long to import."""
+
+    async def refresh(self) -> None: ...
+
+    def on_rejected(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, init=False)

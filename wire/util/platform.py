@@ -10,10 +10,8 @@ from __future__ import annotations
 import errno
 import os
 import re
-import shutil
 import socket
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -117,6 +115,8 @@ def drop_cached_pages(descriptor: int, offset: int, length: int) -> None:
 
 def memory_directory(size_bytes: int) -> str | None:
     """A directory in memory with room for temporary files of this size, or None if there is none."""
+    import shutil  # It and `tempfile` load three compression libraries, which a client does not need.
+
     path = "/dev/shm"
     return path if os.access(path, os.W_OK) and shutil.disk_usage(path).free > size_bytes else None
 
@@ -126,6 +126,8 @@ def scratch_file() -> tuple[IO[bytes], str]:
     if hasattr(os, "memfd_create") and (PROC / "self/fd").is_dir():
         descriptor = os.memfd_create("shardkv")
         return os.fdopen(descriptor, "rb", buffering=0), f"{PROC}/self/fd/{descriptor}"
+    import tempfile
+
     file = tempfile.NamedTemporaryFile("rb", buffering=0, prefix="shardkv-")  # noqa: SIM115
     return file, file.name
 

@@ -44,7 +44,7 @@ from shardkv.process.secret_file import SECRET, local_cluster_secret_file
 from shardkv.process.serving.run import CannotServe, run
 from shardkv.raft.replica import ReplicaOptions, keeping_slow_leaders, with_leases
 from shardkv.resp import PREFIX
-from shardkv.shardctrler.balance.state import DRY_RUN, MODES
+from shardkv.shardctrler.balance.modes import DRY_RUN, MODES
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.resolver import is_ip_address, is_loopback, resolve_blocking
 from shardkv.wire.security.other_machines import HOW_TO_OPEN, OPEN_VARIABLE

@@ -14,11 +14,12 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from shardkv.process.file_names import ABANDONED, RECOVERED_MEMBERS, REINSTATED
+from shardkv.process.file_names import ABANDONED, RECOVERED_MEMBERS
 from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.replica import Replica
+from shardkv.shardctrler.nodes.options import REINSTATED
 
 log = logging.getLogger(__name__)
 

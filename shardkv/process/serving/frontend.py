@@ -14,10 +14,10 @@ from shardkv.gateway.health import Health
 from shardkv.gateway.interceptor import AccessInterceptor
 from shardkv.gateway.server import GrpcServer
 from shardkv.observe.exporting.metrics import acceptor_metrics, quota_metrics
-from shardkv.process.file_names import REINSTATED
 from shardkv.process.serving.listeners import Listeners, build_greeter
 from shardkv.process.serving.resources import Resources
 from shardkv.process.serving.wiring import Server
+from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.wire.calls import BatchHandler
 from shardkv.wire.rpc.abandoned_replicas import announcement_of
 from shardkv.wire.rpc.acceptor import UserRules

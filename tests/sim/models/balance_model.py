@@ -18,9 +18,10 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler.balance import rules
 from shardkv.shardctrler.balance.balancer import changed_groups, operation_to_pb
 from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
+from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import BalanceOperation, ClusterStatistics, Decision
-from shardkv.shardctrler.balance.state import ON, BalancerState
+from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Group

@@ -8,7 +8,8 @@ import pytest
 
 from shardkv.node.abandonment import NoticeReceiver
 from shardkv.process.directory import recovered_members
-from shardkv.process.file_names import RECOVERED_MEMBERS, REINSTATED
+from shardkv.process.file_names import RECOVERED_MEMBERS
+from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.shardctrler.nodes.state import directory_name
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.secrets import Verifier
