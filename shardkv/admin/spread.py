@@ -182,13 +182,14 @@ async def _median(
 
     try:
         total = await clerk.count(shard.start, shard.end, timeout=timeout, on_progress=note_page)
+        max_scanned = total  # The median lies in a counted page, and pages differ in size.
     except (DeadlineExceeded, Unavailable):
         if len(pages) == 1:
             raise
-        total = max(pages[-1][0], candidate.keys)
+        total, max_scanned = max(pages[-1][0], candidate.keys), pages[1][0]
     rank = total // 2
     before, start = max(page for page in pages if page[0] < max(rank, 1))
-    limit = min(rank - before, pages[1][0] if len(pages) > 1 else rank) + 1
+    limit = min(rank - before, max_scanned) + 1
     keys = [key async for key in clerk.scan(start, shard.end, limit + SIBLING_KEYS, keys_only=True)]
     by_distance = sorted(range(1, len(keys)), key=lambda at: abs(at - (limit - 1)))
     boundaries = (boundary_between(keys[at - 1], keys[at])[:MAX_SPLIT_KEY_BYTES] for at in by_distance)

@@ -19,6 +19,7 @@ from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.status import ScrubProgress
 
 Range = tuple[bytes, bytes]
+BatchSize = Callable[[], int]  # Returns the most keys that the next batch may have, at least 1.
 # Up to this many new keys are inserted into the sorted list one by one. For more, sorting again is faster.
 MAX_INSORT_KEYS = 64
 # At least this many adjacent keys are deleted by one range tombstone. Each of those slows every get a little.
@@ -126,6 +127,9 @@ class Engine(Protocol):
     def keys(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[bytes]:
         """The keys of `scan`, without reading the values."""
 
+    def key_batches(self, start: bytes, end: bytes, size: BatchSize) -> Iterator[list[bytes]]:
+        """What `keys` yields with `in_pieces`, in lists that are not empty. It costs less per key."""
+
     def write(
         self, deleted: Sequence[Range], changes: dict[bytes, bytes | None], applied: SnapshotMeta
     ) -> None:
@@ -206,6 +210,11 @@ class Engine(Protocol):
         """Free what was kept of an interrupted snapshot. The next transfer then starts from the beginning."""
 
     def close(self) -> None: ...
+
+
+def in_batches(keys: Iterator[bytes], size: BatchSize) -> Iterator[list[bytes]]:
+    while batch := list(islice(keys, size())):
+        yield batch
 
 
 def is_known_empty(engine: Engine, start: bytes, end: bytes) -> bool:

@@ -11,7 +11,7 @@ from sortedcontainers import SortedDict
 
 from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
-from shardkv.storage.engine import Range, Table, TableWriter, View, ViewGone
+from shardkv.storage.engine import BatchSize, Range, Table, TableWriter, View, ViewGone, in_batches
 from shardkv.storage.prefetch import Prefetcher
 from shardkv.wire.status import ScrubProgress
 
@@ -53,6 +53,9 @@ class MemoryEngine(InMemoryMachine):
 
     def keys(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[bytes]:
         yield from self._pairs.irange(start, end, inclusive=(True, False))
+
+    def key_batches(self, start: bytes, end: bytes, size: BatchSize) -> Iterator[list[bytes]]:
+        return in_batches(self.keys(start, end, in_pieces=True), size)
 
     def write(
         self, deleted: Sequence[Range], changes: dict[bytes, bytes | None], applied: SnapshotMeta

@@ -97,6 +97,10 @@ def open_iterator(
     database: Rdict, end: bytes | None = None, max_tombstones: int = 0, fills_cache: bool = True
 ) -> Any:
     """An iterator that stops before `end`, or after so many consecutive tombstones. 0 means no limit."""
+    return database.iter(iterator_options(end, max_tombstones, fills_cache))
+
+
+def iterator_options(end: bytes | None, max_tombstones: int, fills_cache: bool = True) -> ReadOptions:
     read_options = ReadOptions()
     read_options.set_verify_checksums(True)
     read_options.set_readahead_size(READ_AHEAD_BYTES)
@@ -105,7 +109,7 @@ def open_iterator(
         read_options.fill_cache(False)
     if end is not None:
         read_options.set_iterate_upper_bound(end)
-    return database.iter(read_options)
+    return read_options
 
 
 @contextmanager

@@ -33,13 +33,29 @@ async def test_join_splits_the_largest_shard_at_its_median(world: World) -> None
         batch.put("0", "in the smaller shard")
         for number in range(9000):  # Counting these keys takes more than two pages.
             batch.put(f"user/{number:04}", "v")
-    joined = await Console(world).type(*await join(world, 3), "--wait", "--timeout", "60", "-o", "json")
+    with mock.patch("shardkv.server.reads.pages.COUNT_PAGE_KEYS", 4096):
+        joined = await Console(world).type(*await join(world, 3), "--wait", "--timeout", "60", "-o", "json")
     document = json.loads(joined.stdout)
     assert document["splits"] == [{"shard": 2, "key": "user/45", "new_shard": 3}]
     assert document["moves"] == [{"shard": 3, "start": "user/45", "end": "", "from": 2, "to": 3}]
     assert document["served"] and document["num"] == (await world.config()).num
     assert await clerk.count() == 9001
     assert not world.of(0)[0].controller.machine.auto.manual_boundaries, "the balancer may remove this boundary"
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_the_median_is_exact_if_the_first_page_of_the_count_is_short(world: World) -> None:
+    clerk, (shard,) = world.clerk(), (await world.config()).in_order
+    async with clerk.batch() as batch:
+        for number in range(100):
+            batch.put(f"{number:02}", "v")
+
+    async def count(*bounds: bytes, timeout: float, on_progress: Any) -> int:
+        on_progress(1, b"01")
+        return 100
+
+    with mock.patch.object(clerk, "count", count):
+        assert await spread._median(clerk, mock.Mock(shard=shard), 10, lambda text: None) == (b"5", 50, 100)
 
 
 @pytest.mark.costly

@@ -120,7 +120,7 @@ async def test_the_results_are_exact_with_an_outdated_map_while_shards_move(worl
     await world.merge(shards[24].id)
     for shard in (shards[5], shards[11], shards[26]):
         await world.move(shard.id, 3 - shard.gid)
-    with mock.patch.object(pages, "SCAN_PAGE_PAIRS", 2):
+    with mock.patch.multiple(pages, SCAN_PAGE_PAIRS=2, COUNT_PAGE_KEYS=2):
         total, scanned, events = await asyncio.gather(
             counter.count(), listed(scanner.scan(keys_only=True)), listing(watcher)
         )

@@ -16,6 +16,7 @@ from shardkv.server.snapshots.options import DEFAULT_OPTIONS
 from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.state import commands
 from shardkv.state.values import HEADER, MARKER
+from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import unpack_entry
 from shardkv.wire.kv.frames import ENTRIES, GET, PUT, RANGE, RANGE_BACK, Status, pack_range
@@ -64,6 +65,30 @@ def test_a_page_whose_time_is_up_still_has_one_key():
 
 def test_a_count_ends_at_its_limit():
     assert frames.unpack_tally(scan(OneReplica(PAIRS), RANGE, 2, flags=frames.COUNT)) == (False, b"c", 2)
+
+
+@pytest.mark.parametrize("page_keys", [1, 2, 3, 4, 5, 70, 199, 200])
+def test_the_pages_of_a_count_tile_its_range_wherever_their_batches_end(page_keys, monkeypatch):
+    monkeypatch.setattr(pages, "COUNT_PAGE_KEYS", page_keys)
+    keys = [b"a%03d" % number for number in range(200)]
+    machine = OneReplica([(key, VALUE) for key in keys]).machine
+    for at in range(0, len(keys), page_keys):
+        tally, _ = pages.count_page(machine, machine.served_descriptor(b"a"), keys[at], b"b", 0)
+        rest = keys[at + page_keys :]
+        assert frames.unpack_tally(tally) == (not rest, min(rest, default=b""), len(keys) - at - len(rest))
+
+
+def test_a_long_count_keeps_its_progress_at_a_run_of_tombstones_and_a_short_one_starts_again(monkeypatch):
+    def key_batches(start, end, size):
+        yield [b"d" + key for key in KEYS]
+        raise TooManyTombstones
+
+    replica = OneReplica(PAIRS)
+    monkeypatch.setattr(replica.engine, "key_batches", key_batches)
+    with pytest.raises(TooManyTombstones):
+        scan(replica, RANGE, flags=frames.COUNT)
+    monkeypatch.setattr(pages, "SCAN_PAGE_PAIRS", len(KEYS) - 1)
+    assert frames.unpack_tally(scan(replica, RANGE, flags=frames.COUNT)) == (False, b"d", 3)
 
 
 @pytest.mark.parametrize("kind", [RANGE, RANGE_BACK])

@@ -185,8 +185,9 @@ async def test_a_delete_that_ends_early_reports_its_progress(group: OneGroup, cl
 
 
 @pytest.mark.costly
-def test_a_long_call_has_a_timeout_for_each_page_and_reports_its_progress() -> None:
+def test_a_long_call_has_a_timeout_for_each_page_and_reports_its_progress(monkeypatch) -> None:
     """Ten pages of half a second each take longer than the clerk's timeout."""
+    monkeypatch.setattr(paging, "COUNT_PAGE_KEYS", 4096)
 
     async def delay(*_: object) -> None:
         await asyncio.sleep(0.5 if is_slow else 0.0)

@@ -64,6 +64,10 @@ def test_reads_over_runs_of_tombstones_are_correct(seed, tmp_path: Path, monkeyp
     monkeypatch.setitem(vars(tombstones.OPTIONS), "check_after_tombstones", 150)
     monkeypatch.setitem(vars(tombstones.OPTIONS), "sample_stride", 10)
     rng, engine, truth = random.Random(seed), RocksEngine(tmp_path / "db"), dict[bytes, bytes]()
+
+    def batched_keys(start, end, *_, **__):
+        return (key for batch in engine.key_batches(start, end, lambda: 7) for key in batch)
+
     for step in range(400):
         keys = [b"d%03d" % n for n in range(rng.randrange(300), 300)][: rng.choice((1, 5, 80))]
         low, high = sorted(rng.choices([b"d", b"d1", b"d150", b"e", *keys], k=2))
@@ -83,6 +87,7 @@ def test_reads_over_runs_of_tombstones_are_correct(seed, tmp_path: Path, monkeyp
         assert in_pieces(engine.scan, low, high)[0] == there
         assert in_pieces(engine.scan_back, low, high)[0] == there[::-1]
         assert in_pieces(engine.keys, low, high)[0] == [key for key, _ in there]
+        assert in_pieces(batched_keys, low, high)[0] == [key for key, _ in there]
     engine.close()
 
 

@@ -10,6 +10,8 @@ from shardkv.state.floors import highest_floor
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.state.values import HEADER_BYTES, VERSION_AND_VALUE, bounds_from_version, value_in, version_in
+from shardkv.storage.engine import BatchSize
+from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import PLAIN_HEADER, WireEntry, pack_entry
 from shardkv.wire.kv.frames import (
@@ -30,6 +32,7 @@ from shardkv.wire.util.time_slice import TimeSlice
 # The limits of one page of a scan.
 SCAN_PAGE_BYTES = 1 << 20
 SCAN_PAGE_PAIRS = 4096
+COUNT_PAGE_KEYS = 32_768  # The limit for one page of a count. So many small keys take about one time slice.
 
 
 class RangeReads(Protocol):
@@ -40,6 +43,8 @@ class RangeReads(Protocol):
     def scan_back(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[tuple[bytes, bytes]]: ...
 
     def keys(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[bytes]: ...
+
+    def key_batches(self, start: bytes, end: bytes, size: BatchSize) -> Iterator[list[bytes]]: ...
 
 
 class TtlReads(Protocol):
@@ -212,11 +217,22 @@ def count_page(
     """Count one page of keys. Returns the encoded count (`pack_tally`) and the number of keys."""
     time = time or TimeSlice()
     stop = min(filter(None, (end, descriptor.end)), default=b"")
-    limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
+    limit = min(limit or COUNT_PAGE_KEYS, COUNT_PAGE_KEYS)
     scanned = 0
-    for key in machine.engine.keys(*layout.data_range(start, stop), in_pieces=True):
-        if scanned >= limit or time.is_up():
-            return pack_tally(False, key[1:], scanned), scanned
-        scanned += 1
+    try:
+        for batch in machine.engine.key_batches(*layout.data_range(start, stop), lambda: time.batch_steps):
+            scanned += len(batch)
+            if scanned > limit or (time.has_elapsed() and scanned > 1):
+                return _unfinished_count(batch, scanned, limit)
+    except TooManyTombstones:
+        if scanned <= SCAN_PAGE_PAIRS:
+            raise
+        return _unfinished_count(batch, scanned, limit)  # Each retry would count all these keys again.
     is_last = stop == end
     return pack_tally(is_last, b"" if is_last else stop, scanned), scanned
+
+
+def _unfinished_count(last_batch: list[bytes], scanned: int, limit: int) -> tuple[bytes, int]:
+    """The page for the keys scanned so far. It leaves out at least the last, because its cursor is a key."""
+    count = min(scanned - 1, limit)
+    return pack_tally(False, last_batch[count - scanned][1:], count), count

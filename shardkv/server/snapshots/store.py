@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import takewhile
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
 from shardkv.raft.errors import StorageError
 from shardkv.raft.replica import Replica
@@ -26,7 +26,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.read_sets import items_of_section
 from shardkv.state.values import value_in
-from shardkv.storage.engine import View, ViewGone
+from shardkv.storage.engine import BatchSize, View, ViewGone, in_batches
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
     COMPARE,
@@ -71,7 +71,10 @@ class _ViewReader:
         return takewhile(lambda pair: pair[0] >= start, self._view.scan_back(end))
 
     def keys(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[bytes]:
-        return (key for key, _ in self.scan(start, end))
+        return takewhile(end.__gt__, map(itemgetter(0), self._view.scan(start)))
+
+    def key_batches(self, start: bytes, end: bytes, size: BatchSize) -> Iterator[list[bytes]]:
+        return in_batches(self.keys(start, end), size)
 
 
 class _FrozenTtls:

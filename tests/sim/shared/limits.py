@@ -14,7 +14,7 @@ from importlib import import_module
 from random import Random
 from unittest import mock
 
-from shardkv.server.reads import budget
+from shardkv.server.reads import budget, pages
 from tests.sim.faults.limits import small_constants
 from tests.sim.faults.strikes import short_session_pages
 
@@ -51,6 +51,8 @@ def small_limits(seed: int) -> Iterator[None]:
         for (module, name), values in LIMITS.items():
             if rng.random() < shrunk_share:
                 _shrink(patches, module, name, rng.choice(values))
+        if pages.SCAN_PAGE_PAIRS in LIMITS[pages.__name__, "SCAN_PAGE_PAIRS"]:
+            patches.enter_context(mock.patch.object(pages, "COUNT_PAGE_KEYS", pages.SCAN_PAGE_PAIRS))
         # The defaults of this class were copied from the limits when it was defined.
         pairs = budget.SLICE_PAIRS
         small = partial(
