@@ -35,11 +35,11 @@ from shardkv.client.core import ClerkCore
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
 from shardkv.client.limits import LearnedLimits
-from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
+from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
 from shardkv.client.runtime import forks
 from shardkv.client.runtime.waiting import LoopCall, Wakeup
-from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply
+from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result
 from shardkv.client.transport.dispatcher import BATCHER_OPTIONS
 from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.transport.options import DirectOptions
@@ -255,6 +255,8 @@ class Driver(ClerkBase):
             route = direct.start(attempt)
             if route is not None:
                 reply = route.stream.call(route.method, attempt.frame, attempt.deadline)
+                if attempt.sections:
+                    reply = direct.take_other_results(attempt, reply)
                 result = direct.finish(attempt, route, reply)
                 if result is not None:
                     return result
@@ -297,8 +299,13 @@ class Driver(ClerkBase):
     ) -> list[Any]:
         """Submit several operations, and return their results. With `return_errors`, errors are results."""
         waiters: list[ThreadWaiter | ShardKVError] = []
+        requests = list(requests)
         try:
-            self._enqueue_many(list(requests), traffic_class, timeout, return_errors, waiters)
+            if traffic_class == READ_TRAFFIC and requests and not return_errors:
+                results = self._read_directly(requests, timeout, waiters)
+                if results is not None:
+                    return results
+            self._enqueue_many(requests, traffic_class, timeout, return_errors, waiters)
             return _results_of(waiters, return_errors)
         except BaseException:
             # The call has ended, so the writes that are not sent yet must never be.
@@ -306,6 +313,25 @@ class Driver(ClerkBase):
                 if isinstance(waiter, ThreadWaiter):
                     waiter.is_interrupted = True
             raise
+
+    def _read_directly(
+        self, reads: list[Request], timeout: float | None, waiters: list[ThreadWaiter | ShardKVError]
+    ) -> list[Result] | None:
+        """Return the results of these reads, or None if they cannot take the direct path."""
+        self._check_caller()
+        direct, seconds = self._direct, self.timeout if timeout is None else check_seconds(timeout)
+        attempt = None if direct is None else direct.prepare_reads(reads, seconds)
+        if direct is None or attempt is None:
+            return None
+        if attempt.route is None:  # The first read earns a route in the core. The others do not wait for it.
+            self._enqueue_many(reads[1:], READ_TRAFFIC, timeout, False, waiters)
+            return [self._attempt(direct, attempt), *_results_of(waiters, False)]
+        results = attempt.results
+        results[0] = self._attempt(direct, attempt)
+        missing = [read for read, result in zip(reads, results, strict=True) if result is None]
+        self._enqueue_many(missing, READ_TRAFFIC, self._remaining(attempt.deadline), False, waiters)
+        late_results = iter(_results_of(waiters, False))
+        return [result or next(late_results) for result in results]
 
     def _enqueue_many(
         self,

@@ -6,6 +6,9 @@ This is a fast path with a fallback, and it decides nothing itself. Unless the r
 continues the operation, and handles the reply as if its batcher had sent the frame. So redirects, retries,
 timeouts and errors have one implementation. The route is then revoked until the core has succeeded again.
 
+Several reads at one group share the frame of the first, and only that one is the attempt (`prepare_reads`).
+Reads have no effect, so the driver simply submits those that get no result to the core.
+
 Batching: the path is used only while the clerk has no other call, and had none during the last few. So the
 calls of many threads still share frames.
 
@@ -28,8 +31,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections import Counter
-from collections.abc import Awaitable, Callable, Container, Sized
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Container, Sequence, Sized
 from dataclasses import dataclass
 from itertools import count
 from typing import Generic, Protocol, TypeVar
@@ -48,14 +51,17 @@ from shardkv.client.operations import (
     Waiter,
 )
 from shardkv.client.orphans import Orphans, RangeDelete
+from shardkv.client.requests import Request
 from shardkv.client.transport.batcher import Batcher
 from shardkv.client.transport.dispatcher import Dispatcher
 from shardkv.client.transport.options import BatcherOptions, DirectOptions
+from shardkv.client.transport.sections import check_reply_shape
 from shardkv.shardctrler.shard_map import Gid, ShardId
-from shardkv.wire.calls import Code, Reason, Rejection, Unreachable
+from shardkv.wire.calls import Code, Reason, Rejection, Unreachable, ok_reply
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.frames import LAST_RESULT
 from shardkv.wire.kv.short_ttls import has_short_ttl
-from shardkv.wire.kv.small_frames import pack_single, unpack_single_result
+from shardkv.wire.kv.small_frames import pack_single, pack_single_result, unpack_single_result
 from shardkv.wire.kv.versions import frame_version
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
@@ -66,6 +72,7 @@ _VERSIONS = {
     kind: frames.version_for(bytes([kind]))
     for kind in (*frames.kinds_with(frames.Trait.SINGLE_KEY), frames.SCAN_OP, frames.RANGE)
 }
+_MAX_READS = BatcherOptions().max_frame_operations
 _MAX_REPORTED_TIMEOUT = BatcherOptions().max_reported_timeout_seconds
 
 Result = tuple[int, bytes]  # The status and the value of an operation.
@@ -108,6 +115,9 @@ class Attempt(Generic[S]):
     issued_ms = 0
     write: Operation | None = None  # The operation of a write with several keys, which the core continues.
     result: Result | None = None
+    # For several reads: the positions in the call of each section's reads, and the results so far.
+    sections: Sequence[list[int]] = ()
+    results: list[Result | None]
     # The core's thread sets these.
     operation: Operation | None = None
     timer: asyncio.TimerHandle | None = None
@@ -270,6 +280,46 @@ class DirectPath(Generic[S]):
         )
         return attempt
 
+    def prepare_reads(self, requests: Sequence[Request], timeout: float) -> Attempt[S] | None:
+        """Like `prepare` for the first read, with all in its frame. They must have one kind and one group."""
+        attempt = self.prepare(*requests[0], READ_TRAFFIC, timeout)
+        if attempt is None or len(requests) > _MAX_READS:
+            return None
+        attempt.results = [None] * len(requests)
+        if len(requests) == 1:
+            return attempt
+        kinds, keys, _ = zip(*requests, strict=True)
+        if kinds.count(kinds[0]) < len(kinds):
+            return None
+        by_shard = defaultdict[ShardId, list[int]](list)
+        for at, place in enumerate(map(self._peek, keys)):  # Hot path: runs per operation.
+            if place is None or place[1] != attempt.place[1]:
+                return None
+            by_shard[place[0]].append(at)
+        reader_id = frames.NO_SESSION if attempt.route is None else attempt.route.reader_id
+        sections = []
+        for shard, positions in by_shard.items():
+            own_kinds, own_keys, own_values = zip(*map(requests.__getitem__, positions), strict=True)
+            sections.append(
+                frames.pack_section(shard, reader_id, 0, bytes(own_kinds), (), own_keys, own_values)
+            )
+        size = sum(map(len, sections))
+        if size > self.options.max_request_bytes or len(sections) > frames.MAX_SECTIONS:
+            return None
+        attempt.sections = list(by_shard.values())
+        if attempt.route is not None:
+            header = frames.read_header(attempt.frame)
+            attempt.frame = frames.pack_frame(
+                frames.READ,
+                header.config_num,
+                header.issued_ms,
+                sections,
+                header.max_seen_ms,
+                header.version,
+                header.remaining_ms,
+            )
+        return attempt
+
     def _new_session_id(self, shard: ShardId) -> bytes:
         return self._session_ids.setdefault(shard, Session(self._clerk_id, shard).id)
 
@@ -290,6 +340,28 @@ class DirectPath(Generic[S]):
             return None
         self._last_started = attempt.number
         return attempt.route
+
+    def take_other_results(self, attempt: Attempt[S], reply: Reply) -> Reply:
+        """Store the results of the reads after the first, and return the reply to the first alone."""
+        if type(reply) is not bytes or reply[:1] != bytes([Code.OK]):
+            return reply
+        try:
+            clock_ms, replies = frames.unpack_reply(reply[1:])
+            check_reply_shape(attempt.sections, replies)
+        except frames.MalformedFrame as error:
+            return Unreachable(str(error))
+        results = attempt.results
+        for positions, section in zip(attempt.sections, replies, strict=True):
+            # A rejected section has no statuses. Hot path: runs per operation.
+            for at, status, value in zip(positions, section.statuses, section.values, strict=False):
+                if at and status <= LAST_RESULT:
+                    results[at] = status, value
+        self.completed[attempt.place[1]] += len(results) - results.count(None)
+        first = replies[0]
+        if not first.statuses:
+            rejection = frames.pack_section_rejection(first.status, first.gid, first.addresses)
+            return ok_reply(frames.pack_reply(clock_ms, [rejection]))
+        return ok_reply(pack_single_result(clock_ms, first.statuses[0], first.values[0]))
 
     def finish(self, attempt: Attempt[S], route: Route[S], reply: Reply) -> Result | None:
         """Return the result in the reply, or None if the core has to continue."""

@@ -195,7 +195,7 @@ class ReplyHandler:
                 clock_ms, replies = frames.unpack_reply(body)
                 if len(replies) > len(sections):
                     self._clerk.clocks.observe_log_time(pop_log_time(replies))
-                check_reply_shape(sections, replies)
+                check_reply_shape(sections.values(), replies)
         except (Unreachable, MalformedFrame, ValueError) as error:
             was_sent = error.was_sent if isinstance(error, Unreachable) else True
             delivery = partial(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sized
 from operator import attrgetter
 
 from shardkv.client.operations import Operation, Session
@@ -44,10 +45,10 @@ def encode_section(key: SectionKey, members: list[Operation], reader_id: bytes) 
     )
 
 
-def check_reply_shape(sections: Sections, replies: list[SectionReply]) -> None:
+def check_reply_shape(sections: Collection[Sized], replies: list[SectionReply]) -> None:
     """Raise MalformedFrame if the replies do not match the sections."""
     fits = len(sections) == len(replies)
-    for members, reply in zip(sections.values(), replies, strict=False):  # Hot path: runs per section.
+    for members, reply in zip(sections, replies, strict=False):  # Hot path: runs per section.
         if len(members) != len(reply.statuses) and reply.status is SectionStatus.OK:
             fits = False
     if not fits:

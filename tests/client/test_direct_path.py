@@ -37,6 +37,8 @@ from shardkv.client.transport.options import DirectOptions
 from shardkv.client.transport.replies import ReplyHandler
 from shardkv.process.certificates import Authority
 from shardkv.testing import ThrowawayCluster
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.frames import pack_reply
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.security.auth import NodeName
 from tests.helpers.waiting import until
@@ -167,6 +169,83 @@ def test_the_write_of_another_thread_waits_for_the_direct_one(clerk: ShardClerk)
             resume.set()
         assert (first.result(), second.result()) == (None, None)
     assert clerk.get("key") == b"first;second;"
+
+
+# ---- Several reads
+
+SPREAD = {bytes([first]) + b"/spread": b"%d" % first for first in range(250, 0, -7)}
+
+
+def put_all(clerk: ShardClerk, pairs: dict[bytes, bytes]) -> None:
+    with clerk.batch() as batch:
+        for key, value in pairs.items():
+            batch.put(key, value)
+
+
+def test_reads_of_several_shards_share_one_direct_frame(clerk: ShardClerk) -> None:
+    put_all(clerk, SPREAD)
+    go_direct(clerk)
+    keys, served = [b"absent", *list(SPREAD)[::2], *SPREAD], clerk.answered_by_group()[1]
+    with mock.patch.object(clerk, "_enqueue", side_effect=AssertionError):
+        assert clerk.multi_get(keys) == {b"absent": None} | SPREAD
+        assert clerk.answered_by_group()[1] == served + len(keys)
+        entries = clerk.get_entries(keys)
+        assert clerk.multi_get([]) == {} and clerk.get_entry(keys[1]) == entries[keys[1]]
+    with mock.patch.object(clerk, "_direct", None):
+        assert clerk.get_entries(keys) == entries
+
+
+def test_a_caller_with_only_multi_gets_reaches_the_direct_path(cluster: ThrowawayCluster) -> None:
+    pairs = {b"key/%d" % number: b"%d" % number for number in range(100)}
+    with cluster.clerk() as clerk:
+        put_all(clerk, pairs)
+
+        def read() -> None:
+            assert clerk.multi_get(pairs) == pairs
+
+        until(lambda: is_direct(clerk, read), seconds=15, poll_seconds=0.0005)
+
+
+def test_the_core_reads_what_does_not_fit_into_a_direct_reply(clerk: ShardClerk) -> None:
+    pairs = {b"key/%d" % number: bytes([number]) * 1_000_000 for number in range(6)}
+    put_all(clerk, pairs)
+    go_direct(clerk)
+    before = path_of(clerk).completed.total()
+    assert clerk.multi_get(pairs) == pairs
+    assert 0 < path_of(clerk).completed.total() - before < len(pairs)
+
+
+@pytest.mark.parametrize("wrong_shard", ["another", "unknown"])
+@pytest.mark.parametrize("position", [0, 5])
+def test_the_core_repeats_a_direct_read_that_went_to_the_wrong_shard(
+    clerk: ShardClerk, wrong_shard: str, position: int
+) -> None:
+    put_all(clerk, SPREAD)
+    go_direct(clerk)
+    keys, peek = list(SPREAD), path_of(clerk)._peek
+    wrong = peek(keys[-1]) if wrong_shard == "another" else (999, 1)
+    with mock.patch.object(path_of(clerk), "_peek", lambda key: wrong if key == keys[position] else peek(key)):
+        assert is_direct(clerk, lambda: read_spread(clerk))
+
+
+def read_spread(clerk: ShardClerk) -> None:
+    assert clerk.multi_get(SPREAD) == SPREAD
+
+
+@pytest.mark.parametrize("reply", [b"\0garbage", ok_reply(pack_reply(0, [])), reject(Code.RETRY, "later")])
+def test_the_core_repeats_all_direct_reads_after_a_reply_without_results(
+    clerk: ShardClerk, reply: bytes
+) -> None:
+    put_all(clerk, SPREAD)
+    go_direct(clerk)
+    with mock.patch.object(BlockingStream, "call", return_value=reply) as call:
+        read_spread(clerk)
+    call.assert_called_once()
+
+
+def test_direct_reads_end_at_their_timeout(cluster: ThrowawayCluster, clerk: ShardClerk) -> None:
+    with suspended(replica_of(cluster)), pytest.raises(DeadlineExceeded, match="not done before"):
+        clerk.multi_get(SPREAD, timeout=0.1)
 
 
 # ---- Timeouts and failures
