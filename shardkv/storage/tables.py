@@ -191,24 +191,24 @@ def verify_range(
 
 def read_to_end(iterator: Any) -> Generator[tuple[bytes, bytes], None, bytes]:
     """Yield the iterator's remaining pairs, and return the last key. The caller must then check its status."""
-    valid, key, value, move = iterator.valid, iterator.key, iterator.value, iterator.next
-    found = b""
-    while valid():
-        found = key()
+    key, value, move = iterator.key, iterator.value, iterator.next
+    last = b""
+    while (found := key()) is not None:  # An invalid iterator has no key. This saves a call of `valid`.
+        last = found
         yield found, value()
         move()
-    return found
+    return last
 
 
 def read_keys_to_end(iterator: Any) -> Generator[bytes, None, bytes]:
     """Like `read_to_end`, but without copying the values."""
-    valid, key, move = iterator.valid, iterator.key, iterator.next
-    found = b""
-    while valid():
-        found = key()
+    key, move = iterator.key, iterator.next
+    last = b""
+    while (found := key()) is not None:
+        last = found
         yield found
         move()
-    return found
+    return last
 
 
 def read_back(iterator: Any, start: bytes) -> Generator[tuple[bytes, bytes], None, bytes]:
@@ -217,9 +217,9 @@ def read_back(iterator: Any, start: bytes) -> Generator[tuple[bytes, bytes], Non
     This function checks the bound itself, because `set_iterate_lower_bound` of rocksdict 0.3.29 sets the upper
     one.
     """
-    valid, key, value, move = iterator.valid, iterator.key, iterator.value, iterator.prev
+    key, value, move = iterator.key, iterator.value, iterator.prev
     last = b""
-    while valid() and (found := key()) >= start:
+    while (found := key()) is not None and found >= start:
         last = found
         yield found, value()
         move()

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from itertools import islice, repeat
 from typing import Protocol
 
 from shardkv.state import layout
 from shardkv.state.floors import highest_floor
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.timers import EXPIRY_ENTRY
-from shardkv.state.values import HEADER_BYTES, VERSION_AND_VALUE, bounds_from_version, value_in, version_in
+from shardkv.state.values import (
+    HEADER_BYTES,
+    VERSION_AND_VALUE,
+    bounds_from_version,
+    value_in,
+    values_in,
+    version_in,
+)
 from shardkv.storage.engine import BatchSize
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.kv import frames
@@ -150,30 +158,22 @@ def scan_page(
     TTLS. With ENTRIES, the page has the stored values, from which the caller builds the entries.
     """
     stop = min(filter(None, (end, descriptor.end)), default=b"")
-    limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
-    max_bytes = min(max_bytes, SCAN_PAGE_BYTES)
-    time = time or TimeSlice()
-    pairs: list[tuple[bytes, bytes]] = []
-    size = 0
     low, high = layout.data_range(start, stop)
     if flags & TTLS:
         expiry_entries = machine.engine.scan(*layout.expiry_range(start, stop), in_pieces=True)
-        found: Iterable[tuple[bytes, bytes]] = (
+        found: Iterator[tuple[bytes, bytes]] = (
             (item, pack_ttl(machine.expiry.ttl_of(entry))) for item, entry in expiry_entries
         )
     elif flags & KEYS_ONLY:
-        found = ((key, b"") for key in machine.engine.keys(low, high, in_pieces=True))
+        found = zip(machine.engine.keys(low, high, in_pieces=True), repeat(b""))
     else:
         found = machine.engine.scan(low, high, in_pieces=True)
-    strips_headers = machine.has_versions and flags != ENTRIES
-    for key, stored in found:
-        if len(pairs) >= limit or size >= max_bytes or time.is_up():
-            return frames.pack_page(False, key[1:], pairs), len(pairs)
-        value = value_in(stored, strips_headers)
-        pairs.append((key[1:], value))  # The first byte is the engine's prefix.
-        size += len(key) + len(value)
+    keys, stored, next_key = _take_pairs(found, limit, max_bytes, time)
+    values = values_in(stored, machine.has_versions and flags != ENTRIES)
+    if next_key is not None:
+        return frames.pack_columns(False, next_key, keys, values), len(keys)
     is_last = stop == end  # Otherwise the range continues in the next shard.
-    return frames.pack_page(is_last, b"" if is_last else stop, pairs), len(pairs)
+    return frames.pack_columns(is_last, b"" if is_last else stop, keys, values), len(keys)
 
 
 def reverse_scan_page(
@@ -188,22 +188,34 @@ def reverse_scan_page(
 ) -> tuple[bytes, int]:
     """Like `scan_page`, but in descending order from `end`. The cursor is the end of the remaining range."""
     first = max(start, descriptor.start)
-    limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
-    max_bytes = min(max_bytes, SCAN_PAGE_BYTES)
-    time = time or TimeSlice()
-    pairs: list[tuple[bytes, bytes]] = []
-    size = 0
-    strips_headers = machine.has_versions and flags != ENTRIES
     low, high = layout.data_range(first, end)
-    found = machine.engine.scan_back(low, high, in_pieces=True) if low < high else ()
-    for key, stored in found:
-        if len(pairs) >= limit or size >= max_bytes or time.is_up():
-            return frames.pack_page(False, pairs[-1][0], pairs), len(pairs)
-        value = b"" if flags & KEYS_ONLY else value_in(stored, strips_headers)
-        pairs.append((key[1:], value))
-        size += len(key) + len(value)
+    found = machine.engine.scan_back(low, high, in_pieces=True) if low < high else iter(())
+    if flags & KEYS_ONLY:
+        found = ((item, b"") for item, _ in found)
+    keys, stored, next_key = _take_pairs(found, limit, max_bytes, time)
+    values = values_in(stored, machine.has_versions and flags != ENTRIES)
+    if next_key is not None:
+        return frames.pack_columns(False, keys[-1], keys, values), len(keys)
     is_last = first == start
-    return frames.pack_page(is_last, b"" if is_last else first, pairs), len(pairs)
+    return frames.pack_columns(is_last, b"" if is_last else first, keys, values), len(keys)
+
+
+def _take_pairs(
+    found: Iterator[tuple[bytes, bytes]], limit: int, max_bytes: int, time: TimeSlice | None
+) -> tuple[list[bytes], list[bytes], bytes | None]:
+    """The keys and the stored values of one page, and the key that follows them, if any."""
+    time = time or TimeSlice()
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    free_bytes = min(max_bytes, SCAN_PAGE_BYTES)
+    for item, stored in islice(found, min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)):  # Hot path.
+        if free_bytes <= 0 or time.is_up():
+            return keys, values, item[1:]
+        keys.append(item[1:])  # The first byte is the engine's prefix.
+        values.append(stored)
+        free_bytes -= len(item) + len(stored)
+    following = next(found, None)
+    return keys, values, None if following is None else following[0][1:]
 
 
 def count_page(
