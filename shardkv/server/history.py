@@ -141,6 +141,9 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest,
 
 def _changes_in(row: pb.ChangeRow, request: HistoryRequest) -> list[LoggedChange]:
     """The row's changes that the request asks for, in order."""
+    start, end = request.span
+    if not row.ttl_changes and not any(inside(key, start, end) for key in row.keys):
+        return []  # A listing of few keys passes over most rows.
     transaction_ids = transaction_ids_of(row) if request.detail else [0] * len(row.keys)
     columns = row.keys, values_of(row), row.versions, row.previous, previous_ttls_of(row), transaction_ids
     changes = [
@@ -150,9 +153,7 @@ def _changes_in(row: pb.ChangeRow, request: HistoryRequest) -> list[LoggedChange
     if request.detail and row.ttl_changes:
         changes += [_to_change(each, row.wall_ms) for each in row.ttl_changes]
         changes.sort(key=attrgetter("order"))
-    return [
-        each for each in changes if each.version > request.after_version and inside(each.key, *request.span)
-    ]
+    return [each for each in changes if each.version > request.after_version and inside(each.key, start, end)]
 
 
 def _to_change(stored: pb.ChangeRow.TtlChange, wall_ms: int) -> LoggedChange:

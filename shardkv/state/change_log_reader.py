@@ -106,10 +106,10 @@ class ChangeLogReader:
         back. So a slice is skipped only if the next one is too old as well, and the dates from the oldest row
         up to there are in order.
         """
-        rows, _ = self.rows_after(0)
-        if not rows:
+        oldest = next(self._engine.scan(*layout.change_range(self._state.base + 1)), None)
+        if oldest is None:
             return 0
-        oldest_index, oldest_row = rows[0]
+        oldest_index, oldest_row = layout.change_index(oldest[0]), pb.ChangeRow.FromString(oldest[1])
         slices = (each for each in self._state.slices if each.last >= oldest_index)
         skipped_through = 0
         for current, following in pairwise(slices):

@@ -147,14 +147,13 @@ class HistoryPage(NamedTuple):
         """Raises MalformedFrame."""
         unpacker = Unpacker(data)
         upto, through, covered_from_ms, is_trimmed, count = unpacker.numbers(5)
-        changes = []
-        for _ in range(count):
-            version, wall_ms, is_deleted = unpacker.numbers(3)
-            key, value, previous = unpacker.strings(3)
-            changes.append(LoggedChange(version, wall_ms, key, None if is_deleted else value, previous))
+        numbers, strings = unpacker.numbers(3 * count), unpacker.strings(3 * count)
         first_join, now_ms = unpacker.numbers(2)
-        ttls = unpacker.numbers(count)
-        changes = [change._replace(previous_ttl=ttl) for change, ttl in zip(changes, ttls, strict=True)]
+        values = [
+            None if is_deleted else each for is_deleted, each in zip(numbers[2::3], strings[1::3], strict=True)
+        ]
+        columns = numbers[::3], numbers[1::3], strings[::3], values, strings[2::3], unpacker.numbers(count)
+        changes = list(map(LoggedChange, *columns))
         ends_inside_entry = bool(unpacker.numbers(1)[0])
         (summary,) = unpacker.strings(1)
         detailed_from_ms, transactions = NOT_COVERED, []
