@@ -11,5 +11,5 @@ Begin with `api.py`. An interactive transaction passes these files in order:
 
 `_scanned_ranges.py` keeps the buffer's ranges, and `_part_sizes.py` has the servers' limits for parts.
 `idempotent.py` runs a transaction under its caller's identity, and `interruptions.py` handles the exceptions of
-signal handlers.
+signal handlers. `contention.py` has the local locks by which a clerk's callers take turns after a conflict.
 """
