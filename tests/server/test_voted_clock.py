@@ -51,6 +51,13 @@ def test_one_of_two_clocks_does_not_move_the_time(wrong_ms):
     assert machine.vote(0) == 0
 
 
+def test_small_steps_of_one_of_two_clocks_do_not_add_up():
+    machine = Machine()
+    machine.vote(0)
+    for machine.error_ms in range(90, 1000, 90):
+        assert machine.vote(0) == 90
+
+
 def test_the_first_vote_of_two_clocks_takes_the_earlier_one_unless_the_log_refutes_it():
     assert Machine(DAY).vote(0) == Machine().vote(DAY) == 0
     assert Machine(-DAY).vote(0, logged_ms=NOW - 60_000) == 0

@@ -69,7 +69,8 @@ class VotedClock:
         if _count_agreeing(readings, own_ms) > len(readings) // 2:
             offset_ms = own_ms
         elif self.has_voted:
-            offset_ms = max(low_ms, min(self.now_ms() - monotonic_ms, high_ms))
+            # `now_ms` follows small steps of our wall clock, which would add up over many votes.
+            offset_ms = max(low_ms, min(self._own_offset_ms + self._correction_ms, high_ms))
         elif monotonic_ms + low_ms < logged_ms - MAX_BEHIND_LOG_MS:
             offset_ms = high_ms
         else:
