@@ -1,5 +1,6 @@
 """Real nodes with TLS: the majority is lost, recovered and revoked, and then returns."""
 
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -35,7 +36,7 @@ class Nodes:
 
     def start(self, host):
         options = f"--address {host} --port {self.port} --slots 1 --no-metrics --data {host} --reserve-mb 32"
-        options += f" --join {','.join(self.addresses)} {files(f'pki/{host}/node')}"
+        options += f" --join {','.join(self.addresses)} {files(f'installed/{host}/node')}"
         process = self._stack.enter_context(subprocess.Popen([*SHARDKV, "node", *options.split()]))
         self._stack.callback(self.kill, host)
         self.processes[host] = process
@@ -65,6 +66,8 @@ def is_marked(host):
 def test_revoked_old_machines_stay_stopped_until_an_operator_reinstates_them():
     succeed(f"certs pki --node {','.join(HOSTS)}")
     succeed("certs pki --client --name root")
+    for host in HOSTS:  # `admin revoke` updates the folders in `pki`, but not the copies on the machines.
+        shutil.copytree(f"pki/{host}", f"installed/{host}")
     as_node = f"pki/{SURVIVOR}/node"
     with ExitStack() as stack:
         nodes = Nodes(stack)
