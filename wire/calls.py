@@ -195,6 +195,7 @@ class Reason(Enum):
     BELOW_FLOOR = auto()  # A group of 0.17 is below feature level 13. Delete in 0.19.
     WRONG_LOGIN = auto()  # The user does not exist, or the token is wrong.
     USERS_NOT_LOADED = auto()  # The server has just started, and cannot check logins yet.
+    USERS_IN_DOUBT = auto()  # The controller was recovered, and admits only operators until the map is rebuilt.
     NOT_CONFIRMED = auto()  # The controllers have not confirmed the group to this replica, so it serves nobody.
     NOT_FOUNDED = auto()  # The node has an empty directory, and has not joined a cluster.
     ASSERTION_REJECTED = auto()  # The replica does not let this process call in the name of a user.
@@ -219,6 +220,7 @@ _USER_QUOTA = re.compile(r"user \S+ has used up its quota")
 _LOGIN_REASONS = (
     (WRONG_LOGIN, Reason.WRONG_LOGIN),
     (USERS_NOT_LOADED, Reason.USERS_NOT_LOADED),
+    (USERS_IN_DOUBT, Reason.USERS_IN_DOUBT),
     (NOT_CONFIRMED, Reason.NOT_CONFIRMED),
     (ASSERTION_REJECTED, Reason.ASSERTION_REJECTED),
 )

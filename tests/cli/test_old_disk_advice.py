@@ -6,16 +6,16 @@ import re
 import pytest
 
 from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.observe.diagnosing.diagnosis import diagnose_controllers, problems
 from shardkv.observe.diagnosing.node_advice import machine_problems
 from shardkv.observe.diagnosing.node_summary import REVOKED_ADVICE, node_notes, node_problems
 from shardkv.observe.diagnosing.recovery_advice import rebuild_problems
 from shardkv.observe.symptoms.pods import Pod, pod_of
-from shardkv.observe.symptoms.replica_problems import replica_problems
+from shardkv.observe.symptoms.replica_problems import ProblemKind, replica_problems
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.calls import Code, Rejection
+from shardkv.wire.calls import USERS_IN_DOUBT, Code, Rejection
 from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
 from tests.cli.status_output import problem_lines, status
 from tests.helpers.cases import cases
@@ -154,6 +154,18 @@ def test_empty_controllers_get_their_users_from_the_rebuild_and_need_no_new_admi
     controller = ReplicaStatus(has_nodes=True, lacks=["access control"])
     overview = Overview(Config(), {"a:1": controller}, nodes=NodeList(is_recovering=is_recovering))
     assert ("create an admin" in "".join(problems(overview))) != is_recovering
+
+
+def test_a_recovered_controller_that_rejects_a_user_needs_the_rebuild_and_no_other_credentials():
+    overview = Overview(Config(), {"a:3": None}, failure=ControllerUnavailable("no result"))
+    overview.rejections["a:3"] = Rejection.parse(Code.RETRY, USERS_IN_DOUBT)
+    assert overview.role("a:3", None) == "waiting for users"
+    by_hand = diagnose_controllers(overview)
+    assert "run `shardkv admin rebuild-map`" in by_hand and "every process" not in by_hand
+    overview.reports["a:1"] = NodeReport(address="a:1", is_member=True)
+    rebuild, login = problems(overview)
+    assert rebuild.kind is ProblemKind.MAP_IN_DOUBT
+    assert login.endswith("admits only operators until the map is rebuilt")
 
 
 @pytest.mark.parametrize(

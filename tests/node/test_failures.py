@@ -152,7 +152,7 @@ def start_empty_controllers(operator):
 class State:
     name: str
     cause: Callable[[Operator], object] | None  # Without one, the last remedy has led to this state.
-    verdict: str  # The web page's. It is unknown if no controller is left to serve the page.
+    verdict: str  # The web page's. It is unknown if no controller serves the page to the admin.
     phrases: tuple[str, ...] = ()  # `status` says all of this, in this order.
     remedy: Callable[[Operator], object] | None = None
     exit_status: int = 0
@@ -180,9 +180,16 @@ CASES = {
         State(
             "after recover",
             None,
-            "critical",
-            ("rebuild-map", "A recovery has given up that disk", "group 1 has only 1 voter", "serves nothing"),
+            "unknown",
+            (
+                "rebuild-map",
+                "unless a recovery has given up its disk",
+                "admits only operators",
+                "group 1 has only 1 voter",
+                "serves nothing",
+            ),
             rebuild_map,
+            exit_status=3,
         ),
         State("a single copy", None, "degraded", ("group 1 has only 1 voter", "The planner waits"), repair),
     ),

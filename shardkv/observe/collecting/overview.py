@@ -23,6 +23,7 @@ from shardkv.observe.collecting.leaving_groups import (
 from shardkv.observe.collecting.node_reports import NodeReports, fetch_node_report
 from shardkv.observe.symptoms.login_problems import (
     describe_rejection,
+    has_users_in_doubt,
     login_advice,
     role_if_rejected,
     secret_mismatch,
@@ -88,13 +89,20 @@ class Overview:
         return bool(self.nodes.nodes or self.reports) or any(status.has_nodes for status in statuses)
 
     @property
+    def is_map_in_doubt(self) -> bool:
+        """Whether `recover` has run on a controller, whose map may be outdated until `rebuild-map`."""
+        return any(
+            status.in_doubt if status else has_users_in_doubt(self.rejections.get(address))
+            for address, status in self.controllers.items()
+        )
+
+    @property
     def awaits_rebuild(self) -> bool:
         """Whether the controllers wait for `rebuild-map`, after `recover` or `init --recover`."""
-        in_doubt = any(status.in_doubt for status in reachable(self.controllers).values())
         # If the controllers have not sent their list of nodes, the nodes' own reports stand in for it.
         reports = self.reports.values() if self.failure is not None else ()
         nodes_know = any(report and report.is_recovering for report in reports)
-        return in_doubt or nodes_know or self.nodes.is_recovering
+        return self.is_map_in_doubt or nodes_know or self.nodes.is_recovering
 
     @property
     def leaving(self) -> set[Gid]:

@@ -31,11 +31,15 @@ from shardkv.observe.diagnosing.node_summary import (
     planner_notes,
 )
 from shardkv.observe.diagnosing.old_disks import abandoned_replicas
-from shardkv.observe.diagnosing.ownership import REASSIGN_COMMAND, ownership_problems
+from shardkv.observe.diagnosing.ownership import REASSIGN_COMMAND, ownership_problems, recovered_group_problems
 from shardkv.observe.diagnosing.recovery_advice import rebuild_problems, recovery_problems
 from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.observe.symptoms.backup_problems import backup_problems
-from shardkv.observe.symptoms.login_problems import has_expired_certificate, has_invalid_certificate
+from shardkv.observe.symptoms.login_problems import (
+    has_expired_certificate,
+    has_invalid_certificate,
+    has_users_in_doubt,
+)
 from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.replica_problems import (
     FREE_SPACE,
@@ -173,6 +177,8 @@ def problem_steps(overview: Overview) -> Steps[list[Problem]]:
         yield
         found += stuck_migrations(overview) + outdated_groups(overview)
         found += backup_problems(overview.controllers)
+    elif overview.is_map_in_doubt:
+        found += recovered_group_problems(overview)
     yield
     if overview.has_nodes:
         found += recovery_problems(overview)  # These may lose data, so they come last.
@@ -340,6 +346,8 @@ def _member_problems(overview: Overview, gid: Gid, address: str, has_nodes: bool
 def _login_problem(overview: Overview, address: str, text: str) -> str:
     """Add the advice. While a cluster of nodes lacks its controllers, no credentials are to blame."""
     rejection = overview.rejections.get(address)
+    if overview.has_nodes and has_users_in_doubt(rejection):
+        return text  # `rebuild_problems` has the command, with its login.
     lacks_controllers = overview.has_nodes and (overview.failure is not None or overview.nodes.is_recovering)
     if lacks_controllers and rejection and not has_invalid_certificate(rejection):
         if rejection.reason is Reason.USERS_NOT_LOADED or overview.awaits_rebuild:

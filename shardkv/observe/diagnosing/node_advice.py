@@ -85,9 +85,9 @@ def planner_text(overview: Overview, gid: Gid) -> str:
 
     An example is "The planner waits: replica 7 of group 2 is down, and is replaced in 90 s".
     """
-    if overview.failure is not None:
+    if overview.failure is not None and not overview.is_map_in_doubt:
         return "The planner can repair nothing until the controllers are back"
-    if overview.nodes.is_recovering:
+    if overview.failure is not None or overview.nodes.is_recovering:
         return "The planner can repair nothing until the map is rebuilt"
     if overview.nodes.settings.is_paused:
         return with_prefix("Nothing is repaired while ", Quotation(PAUSED))

@@ -23,13 +23,19 @@ BRING_BACK = "Start the missing replicas on their old disks, which loses nothing
 
 
 def ownership_problems(overview: Overview) -> list[Problem]:
+    found = recovered_group_problems(overview)
+    found += [_lost_shard_problem(overview, gid, shard, row) for gid, shard, row in orphaned_pulls(overview)]
+    return found + _missing_shard_problems(overview, _leaders(overview))
+
+
+def recovered_group_problems(overview: Overview) -> list[Problem]:
+    """Report what recovered groups wait for. Their leaders say that, so this needs no map."""
     leaders = _leaders(overview)
     found: list[Problem] = []
     for gid, leader in sorted(leaders.items()):
         if leader.recovery:
             found += _recovery_problems(overview, gid, leader.recovery, leaders)
-    found += [_lost_shard_problem(overview, gid, shard, row) for gid, shard, row in orphaned_pulls(overview)]
-    return found + _missing_shard_problems(overview, leaders)
+    return found
 
 
 def _missing_shard_problems(overview: Overview, leaders: Mapping[Gid, ReplicaStatus]) -> list[Problem]:

@@ -30,7 +30,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.shardctrler.nodes.state import directory_name, name_of
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.status import NodeReport, reachable
+from shardkv.wire.status import NodeReport
 from shardkv.wire.util.address import split_address
 
 UNKNOWN_DATA = "DATA"  # This stands for the --data of a node that has not reported it.
@@ -64,15 +64,12 @@ def rebuild_problems(overview: Overview) -> list[Problem]:
     """Report controllers that wait for `rebuild-map`, after `recover` or `init --recover`."""
     if not overview.awaits_rebuild:
         return []
-    # After `recover`, controllers are `in_doubt`: their map may be outdated. After `init --recover`, they have
-    # none.
-    in_doubt = any(status.in_doubt for status in reachable(overview.controllers).values())
     step = _run_as_node(overview, "shardkv admin rebuild-map --yes")
     text = (
         "the controllers were recovered, and may lack the current map. The groups have that map. Once every "
         f"group has a leader, {step}"
     )
-    return [Problem(ProblemKind.MAP_IN_DOUBT if in_doubt else ProblemKind.LOST_MAP, text)]
+    return [Problem(ProblemKind.MAP_IN_DOUBT if overview.is_map_in_doubt else ProblemKind.LOST_MAP, text)]
 
 
 def _reports(overview: Overview) -> list[NodeReport]:

@@ -20,6 +20,15 @@ LOGIN_ADVICE = (
     "Give every process and command the cluster's --secret-file, or TLS files from the cluster's CA that are "
     "neither expired nor revoked"
 )
+REBUILD_ADVICE = (
+    "Once every group has a leader, run `shardkv admin rebuild-map` with the cluster's --secret-file or a "
+    "controller's certificate"
+)
+
+
+def has_users_in_doubt(rejection: Rejection | None) -> bool:
+    """Whether a recovered controller has rejected us only because we are not an operator."""
+    return rejection is not None and rejection.reason is Reason.USERS_IN_DOUBT
 
 
 def has_invalid_certificate(rejection: Rejection | None) -> bool:
@@ -36,6 +45,8 @@ def has_expired_certificate(rejection: Rejection | None) -> bool:
 
 def login_advice(rejection: Rejection | None) -> str:
     """The remedy for a login problem. A process with a `secret_mismatch` has no rejection."""
+    if has_users_in_doubt(rejection):
+        return REBUILD_ADVICE
     return INVALID_CERTIFICATE_ADVICE if has_invalid_certificate(rejection) else LOGIN_ADVICE
 
 
@@ -43,7 +54,8 @@ def role_if_rejected(rejection: Rejection) -> str:
     """What to show as the role of a process that has rejected a request."""
     if has_invalid_certificate(rejection):
         return INVALID_CERTIFICATE
-    return WAITING_FOR_USERS if rejection.reason is Reason.USERS_NOT_LOADED else LOGIN_REJECTED
+    is_waiting = rejection.reason in (Reason.USERS_NOT_LOADED, Reason.USERS_IN_DOUBT)
+    return WAITING_FOR_USERS if is_waiting else LOGIN_REJECTED
 
 
 def describe_rejection(rejection: Rejection) -> str:
@@ -53,6 +65,8 @@ def describe_rejection(rejection: Rejection) -> str:
             "is running, but cannot check logins yet: it is waiting for the users from the controllers. "
             "If this lasts, it cannot reach them or log in to them"
         )
+    if has_users_in_doubt(rejection):
+        return "is running, but was recovered, and admits only operators until the map is rebuilt"
     if has_invalid_certificate(rejection):
         return describe_invalid_certificate(certificate_fault(rejection.text))
     return f"is running, but rejects the login ({rejection})"
