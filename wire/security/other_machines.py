@@ -1,4 +1,4 @@
-"""The rule for the web page and the proxies: while access control is off, they serve only their own machine.
+"""The rule for the web page and the proxies: while access control is off, they serve only clients on loopback.
 
 They request no certificate of their clients, so they would otherwise open a cluster that is protected by TLS,
 or that listens only on loopback.
@@ -15,13 +15,13 @@ HOW_TO_OPEN = f"--no-access-control or {OPEN_VARIABLE}=1"
 
 
 def other_machine_denial(address: str, override: str) -> str:
-    """Why a client at `address` is rejected while access control is off, or "" if it is on this machine.
+    """Why a client at `address` is rejected while access control is off, or "" if it uses loopback.
 
     `override` is the setting that lifts the rule.
     """
     if is_loopback(host_of(address)):
         return ""
     return (
-        "access control is off, so only clients on this server's machine are served: run "
+        "access control is off, so only clients on this machine's loopback address are served: run "
         f"`shardkv admin access enable`, or start the server with {override}"
     )

@@ -112,8 +112,9 @@ def describe_levels(overview: Overview) -> list[str]:
     """The lines of `status` and of the web page. Usually, there is only one."""
     lines = [f"feature levels: {_format_levels(overview)}"]
     if hold_seconds := _hold_seconds(overview):
+        held = "the rise" if lagging_groups(overview) else "these are the newest levels, and any later rise"
         lines.append(
-            f"the levels are on hold for another {format_duration(ceil(hold_seconds))}. "
+            f"{held} is on hold for another {format_duration(ceil(hold_seconds))}. "
             "`shardkv admin raise-level --hold 0` ends that"
         )
     if not lagging_groups(overview):
