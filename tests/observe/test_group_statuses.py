@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.collecting.group_statuses import GRACE_SECONDS, gather_statuses
+from shardkv.observe.collecting.group_statuses import GRACE_SECONDS, gather_members, gather_statuses
 from shardkv.wire.status import Members, ReplicaStatus
 from tests.sim import loop
 
@@ -58,3 +58,15 @@ def test_a_former_leader_does_not_decide():
 
 def test_an_earlier_reply_of_the_leader_counts():
     assert poll({"a:1": (SLOW, FOLLOWER)}, known=[None, leader(1)]) == (["a:1"], GRACE_SECONDS)
+
+
+def test_a_leader_that_has_replied_before_its_election_is_asked_again():
+    def follower(term: int, of: str) -> ReplicaStatus:
+        return ReplicaStatus(role="follower", term=term, leader=of, members=MEMBERS)
+
+    replies = {"a:1": [follower(2, "b:1")], "b:1": [follower(1, "a:1"), leader()], "c:1": [follower(1, "a:1")]}
+
+    async def fetch(address: str) -> ReplicaStatus:
+        return replies[address].pop(0)
+
+    assert loop.run(gather_members(replies, fetch, {}))["b:1"].is_leader

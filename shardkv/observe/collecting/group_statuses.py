@@ -64,6 +64,10 @@ async def gather_members(
         for number, address in informed.members.voters.items()
         if address and address not in replicas and number not in numbers
     ]
+    newest = max(statuses, key=lambda status: (status.term, bool(status.leader)))
+    named = replicas.get(newest.leader)
+    if named and not leader_among(statuses):
+        missing.append(newest.leader)  # It has replied just before its election, as during a handover.
     replicas |= await gather_statuses(missing, fetch, statuses)
     if leader_among(replicas.values()):
         drop_non_members(replicas, rejections)
