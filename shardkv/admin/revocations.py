@@ -308,6 +308,8 @@ class Revoker:
                 change = pb.SetUser(name=user["name"], verifier=NO_TOKEN.encode())
                 _, warning = await session.controller.change(pb.AdminRequest(set_user=change), timeout)
                 warnings.append(warning)
+                if user["role"] == Role.ADMIN.value:
+                    session.dialer.log_in_again()  # That has renewed the secret, which may be our login.
         return list(filter(None, warnings))
 
 

@@ -96,3 +96,10 @@ def test_a_later_user_of_a_name_needs_a_new_certificate_and_a_revocation_ends_th
         status = json.loads(run(root, "status", "-o", "json").stdout)
         replicas = [*status["controllers"].values(), *status["groups"]["1"].values()]
         assert [each["revoked_certificates"] for each in replicas] == [2, 2], "the removal of ann is none"
+
+        # The end of each admin's token renews the secret with which the command has logged in.
+        for name in ("bob", "eve"):
+            user(name)
+            assert not run(root, "admin", "user", "add", name, "--role", "admin").returncode
+        both = run(root, "admin", "revoke", str(pki), "--for-user", "bob", "--for-user", "eve")
+        assert not both.returncode, both.stderr
