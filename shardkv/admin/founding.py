@@ -13,7 +13,13 @@ from random import Random
 from shardkv.admin.errors import Failed, convert_errors
 from shardkv.admin.retrying import POLL_SECONDS, retry
 from shardkv.admin.session import Session
-from shardkv.node.founding import CannotFound, NodeUnreachable, found_cluster, recover_cluster
+from shardkv.node.founding import (
+    CannotFound,
+    NodeUnreachable,
+    found_cluster,
+    reaches_controllers,
+    recover_cluster,
+)
 from shardkv.observe.collecting.overview import AwaitedShards
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -98,17 +104,19 @@ class FoundingRun:
         return await retry_while_starting(attempt, self._deadline, RECOVERY_ADVICE, on_progress)
 
     async def wait_until_ready(self, is_recovery: bool) -> bool:
-        """Wait until all replicas admit clients or, after a recovery, until the controllers have a leader."""
+        """Wait until all replicas admit clients or, after a recovery, until the controllers serve a node."""
         awaited = AwaitedShards()
         while (left := self._deadline - asyncio.get_running_loop().time()) > 0:
-            with suppress(ControllerUnavailable):
+            with suppress(ControllerUnavailable, CannotFound):
                 if is_recovery:
                     await list_nodes(self._session.controller, left)
-                    return True
-                overview = await self._session.overview(left, with_sizes=False)
-                awaited.update(overview)
-                if overview.config.groups and not awaited.ids and overview.replicas_know_users():
-                    return True
+                    if await reaches_controllers(self._dialer, self._session.addresses):
+                        return True
+                else:
+                    overview = await self._session.overview(left, with_sizes=False)
+                    awaited.update(overview)
+                    if overview.config.groups and not awaited.ids and overview.replicas_know_users():
+                        return True
             await asyncio.sleep(POLL_SECONDS)
         return False
 

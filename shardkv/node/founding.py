@@ -157,6 +157,15 @@ async def recover_cluster(dialer: Dialer, addresses: Sequence[str]) -> tuple[pb.
     return stored, stored == founding
 
 
+async def reaches_controllers(dialer: Dialer, addresses: Sequence[str]) -> bool:
+    """Whether the controllers have replied to one of these nodes. Raises CannotFound.
+
+    Until then, `recover_cluster` cannot tell new controllers from ones that have lost their majority.
+    """
+    infos, _ = await _query(dialer, addresses)
+    return any(info.has_controllers for info in infos.values())
+
+
 def _has_controller(info: pb.NodeInfo) -> bool:
     intact = [local.assignment for local in info.heartbeat.replicas if not local.is_missing]
     return any(each.gid == CONTROLLERS and each.state in RUNNING for each in intact)
