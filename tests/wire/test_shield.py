@@ -35,3 +35,24 @@ def test_an_error_after_a_caller_was_cancelled_is_not_logged(others: int) -> Non
 
     asyncio.run(scenario())
     assert not reported
+
+
+def test_an_error_just_before_the_caller_is_cancelled_is_not_logged() -> None:
+    reported = []
+
+    async def scenario() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda loop, context: reported.append(context))
+        work = loop.create_future()
+        caller = loop.create_task(shielded(work))
+        await asyncio.sleep(0)
+        work.set_exception(OSError("stopped"))
+        loop.call_soon(caller.cancel)  # This runs after the caller was woken, and before it resumes.
+        await asyncio.wait([caller])
+        assert caller.cancelled()
+        del work, caller
+        await asyncio.sleep(0)
+        gc.collect()
+
+    asyncio.run(scenario())
+    assert not reported

@@ -19,8 +19,8 @@ async def shielded(work: asyncio.Future[T]) -> T:
     def on_done(work: asyncio.Future[T]) -> None:
         if not finished.done():
             finished.set_result(None)
-        elif not work.cancelled():
-            work.exception()  # The caller was cancelled, so mark the error as retrieved.
+        if not work.cancelled():
+            work.exception()  # Mark an error as retrieved, because the caller may never resume.
 
     work.add_done_callback(on_done)
     await finished
