@@ -198,7 +198,7 @@ class ThrowawayCluster:
         from shardkv.client import Operator
         from shardkv.process.secret_file import read_secrets
 
-        return Operator(read_secrets(self.secret_file)[0])
+        return Operator(read_secrets(self.secret_file)[0], self.secret_file)
 
     def run(self, *arguments: str, check: bool = True) -> str:
         """Run `shardkv ARGUMENTS` against the cluster, and return its standard output.

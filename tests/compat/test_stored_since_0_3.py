@@ -25,7 +25,7 @@ HOLDERS = (b"lock/held", b"service/api")
 
 def operator_of(directory: Path) -> ShardClerk:
     cluster = Cluster.load(directory / "data")
-    login = Operator(read_secrets(cluster.secret_file)[0])
+    login = Operator(read_secrets(cluster.secret_file)[0], cluster.secret_file)  # A restore renews the secret.
     return ShardClerk(cluster.addresses("controller", 0), timeout=30, login=login)
 
 
