@@ -45,8 +45,10 @@ MODULES = ("shardkv", "shardkv.frames", "shardkv.otel", "shardkv.testing")
 PROTOBUF_MODULES = ("shardkv.kv_pb2", "shardkv.shardctrler.controller_pb2")
 # Only a slow `bench` has a timeline, and a leader shows a link only once it has measured its RTT. A replica
 # looks for a relay only if one of its calls has failed, for example because the callee was still starting.
+# It asks a peer for the users only if that peer has got them first.
 DEPENDS_ON_TIMING = re.compile(
-    r"\.timeline\[\]\.|\.pace\.links\.|_follower_rtt_seconds( replica)?$| method node\.(ready|relay)$"
+    r"\.timeline\[\]\.|\.pace\.links\.|_follower_rtt_seconds( replica)?$"
+    r"| method (node\.(ready|relay)|kv\.users)$"
 )
 # Each of these commands runs with `-o json`, in this order.
 COMMANDS = """
