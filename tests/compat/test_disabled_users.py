@@ -25,11 +25,12 @@ def test_no_restored_user_is_enabled_in_a_cluster_of_0_17(tmp_path, tmp_path_fac
         refused = attempt(old, "restore", first)
         assert refused.returncode == 1 and "0.18 or later" in refused.stderr and not user_names(old)
 
-        # After the upgrade, the same restore raises the controllers' level, and succeeds.
+        # After the upgrade and the rise of the controllers, the same restore succeeds.
         plan = old.cluster()
         plan.stop_all()
         plan.start_all()
         old.leader(1)
+        old.run("admin", "raise-level", "0")  # 0.17 could not read a backup of the groups' newest level.
         old.run("restore", first)
         assert old.json("admin", "user", "list")["users"][0]["disabled"]
         old.run("backup", "create", second)

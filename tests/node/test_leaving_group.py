@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
+from shardkv.server.migration.departure import DepartedAddresses
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.admin_requests import AdminRequests
 from shardkv.shardctrler.recovery import loss
 from shardkv.wire.calls import Unreachable
 from tests.sim import loop
@@ -17,7 +17,7 @@ from tests.sim.workloads.console import Console
 
 @pytest.mark.costly
 def test_a_leaving_group_is_not_declared_lost_while_a_replica_runs_that_only_the_nodes_know():
-    """Controllers below `RELOCATION_LEVEL` do not record the replacement of one replica."""
+    """The group has not yet told the controllers that one of its replicas was replaced."""
 
     async def main():
         world = NodeWorld(0, Settings(shards=2), 3)
@@ -51,5 +51,5 @@ def test_a_leaving_group_is_not_declared_lost_while_a_replica_runs_that_only_the
         assert "a replica still has the data" in done.output
         await world.close()
 
-    with mock.patch.object(AdminRequests, "_allow_relocation", mock.AsyncMock(return_value=False)):
+    with mock.patch.object(DepartedAddresses, "unregistered", return_value=()):
         loop.run(main(), 1000)
