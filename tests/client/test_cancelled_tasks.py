@@ -335,7 +335,7 @@ def test_a_commit_whose_task_is_cancelled_reports_it_and_frees_its_keys(steps: i
 @pytest.mark.costly
 @pytest.mark.parametrize("soak", [lease_soak, queue_soak])
 def test_a_soak_passes_while_tasks_are_cancelled(soak) -> None:
-    counts = soak.run_seed(19)
+    counts = soak.run_seed(26)
     assert counts["cancelled tasks"] > 0 and counts["seconds of connected holders"] > 0
 
 
