@@ -22,7 +22,7 @@ and `rejections.py` has the reasons for which a request can be rejected. The `*_
 These folders support that path:
 
     queries/        serves the map to many callers
-    upgrades/       raises the feature level after a rolling upgrade
+    upgrades/       raises the feature level after a rolling upgrade; `features.py` lists the levels
 
 These add their own state to the same state machine:
 

@@ -16,6 +16,7 @@ from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.access.withdrawals import Withdrawals
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
 from shardkv.shardctrler.codec import encode_change
+from shardkv.shardctrler.features import DISABLED_USERS_LEVEL
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.locating.split_merge_gate import (
@@ -24,7 +25,7 @@ from shardkv.shardctrler.locating.split_merge_gate import (
     SplitMergeGate,
 )
 from shardkv.shardctrler.long_polls import MAX_WAIT_MS
-from shardkv.shardctrler.machine import DISABLED_USERS_LEVEL, ControllerMachine
+from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode

@@ -35,6 +35,21 @@ from shardkv.shardctrler.codec import (
     placement_in,
 )
 from shardkv.shardctrler.dates import present_date
+from shardkv.shardctrler.features import (
+    DISABLED_USERS_LEVEL,
+    DRAIN_LEVEL,
+    HISTORY_LEVEL,
+    LEVEL,
+    LOSS_LEVEL,
+    MOVE_RATE_LEVEL,
+    NODES_LEVEL,
+    PLACEMENT_LEVEL,
+    POLICY_LEVEL,
+    REBUILD_LEVEL,
+    RELOCATION_LEVEL,
+    WALL_DATES_LEVEL,
+    WITHDRAWALS_LEVEL,
+)
 from shardkv.shardctrler.history import MapHistory
 from shardkv.shardctrler.nodes.state import NodeTable, founding_accounts
 from shardkv.shardctrler.prepared_change import PreparedChange, as_stored, prepare_change
@@ -56,26 +71,6 @@ from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_o
 
 EXPORT_FORMAT = 1
 MAX_CHANGE_BYTES = 32 << 20  # A change is sent in one piece, so it is limited to half of the largest RPC.
-
-# The controllers' feature levels (`upgrades/feature_levels.py`). They are stored in the log, so none of them
-# may change.
-HISTORY_LEVEL = 1  # Each change of the map records its time and its user.
-DRAIN_LEVEL = 2  # The balancer's state records which moves took shards off a slow group.
-REBUILD_LEVEL = 3  # The map can be rebuilt from the groups.
-LOSS_LEVEL = 4  # A group that has lost all of its disks can leave, and its shards begin empty elsewhere.
-MOVE_RATE_LEVEL = 5  # The rate of migrations can be limited.
-NODES_LEVEL = 6  # The state lists the machines that run `shardkv node`, if `shardkv init` made the cluster.
-POLICY_LEVEL = 7  # The state has revoked certificates, and the prefixes of `shardkv admin retain`.
-PLACEMENT_LEVEL = 8  # The leader can choose which shards move, and moves past a lost group can be cancelled.
-WALL_DATES_LEVEL = 8  # Changes can be dated by the leader's wall clock (`dates.py`).
-REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can get a new owner without a migration.
-RELOCATION_LEVEL = 10  # The addresses of a group can change after it has left.
-DISABLED_USERS_LEVEL = 11  # A restore can add disabled users, and enable access control in the same step.
-WITHDRAWALS_LEVEL = 11  # Removed users and withdrawn secrets do not count towards the limit of revocations.
-FLOOR = RELOCATION_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
-LEVEL = DISABLED_USERS_LEVEL  # The highest level that this release supports.
-# What that level adds, for `shardkv status`.
-NEWEST_FEATURES = ("A restore can add users, quotas and access control.",)
 
 
 class ControllerMachine(InMemoryMachine):

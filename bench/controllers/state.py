@@ -12,7 +12,8 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import OFF, OperationRecord
 from shardkv.shardctrler.codec import change_to_pb
-from shardkv.shardctrler.machine import LEVEL, ControllerMachine
+from shardkv.shardctrler.features import LEVEL
+from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.secrets import Verifier

@@ -16,7 +16,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access import accounts as accounts_module
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
 from shardkv.shardctrler.access.quotas import Quota
-from shardkv.shardctrler.machine import DISABLED_USERS_LEVEL
+from shardkv.shardctrler.features import DISABLED_USERS_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.security.auth import Caller, Login
 from shardkv.wire.security.secrets import Verifier

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 
 import shardkv
-from shardkv.shardctrler import machine as controller_state
+from shardkv.shardctrler import features as controller_features
 from shardkv.wire.calls import METHODS
 from shardkv.wire.kv import features
 from shardkv.wire.kv.features import Feature
@@ -312,8 +312,8 @@ KNOW_OLD_LEVELS = (
 )
 OLD_CONTROLLER_LEVELS = {
     name
-    for name, level in vars(controller_state).items()
-    if name.endswith("_LEVEL") and level <= controller_state.FLOOR
+    for name, level in vars(controller_features).items()
+    if name.endswith("_LEVEL") and level <= controller_features.FLOOR
 }
 MAX_POSITIONAL_ARGUMENTS = 9
 

@@ -170,7 +170,7 @@ PLANTED = [
     ("shardkv/server/history.py", "Feature.VERSIONS.level", "only_state_machines_know_old_levels"),
     (
         "shardctrler/planner.py",
-        "from shardkv.shardctrler.machine import POLICY_LEVEL",
+        "from shardkv.shardctrler.features import POLICY_LEVEL",
         "only_state_machines_know_old_levels",
     ),
 ]

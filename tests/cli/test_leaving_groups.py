@@ -18,7 +18,7 @@ from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.machine import FLOOR
+from shardkv.shardctrler.features import FLOOR
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.server import OPTIONS
 from shardkv.shardctrler.shard_map import Group

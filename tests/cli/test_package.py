@@ -90,6 +90,12 @@ def test_an_error_is_explained_without_the_packages_of_a_server() -> None:
     assert run.stdout == "True\n", run.stderr
 
 
+def test_a_cluster_is_diagnosed_without_the_packages_of_a_server() -> None:
+    code = "import shardkv.admin.session, shardkv.observe.diagnosing.diagnosis"
+    run = run_without({"google_crc32c", "rocksdict", "grpc", "prometheus_client", "cryptography"}, code)
+    assert run.returncode == 0, run.stderr
+
+
 def test_a_checkout_has_one_client_under_two_names() -> None:
     """Scripts in a checkout import `client`. The error class that they catch must be the one that is raised."""
     code = """

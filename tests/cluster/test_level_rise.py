@@ -16,7 +16,7 @@ from shardkv.process.cluster_wide import level_raiser
 from shardkv.raft.replica import voters
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.machine import LEVEL as CONTROLLER_LEVEL
+from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.features import LEVEL

@@ -24,7 +24,7 @@ from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import StorageError
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.shardctrler import machine as controller_state
+from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.state import commands, layout
 from shardkv.wire.kv.features import LEVEL
@@ -166,7 +166,7 @@ def test_the_recorded_level_is_the_highest_that_a_stored_log_has_reached_beyond_
     gid, tmp_path, monkeypatch
 ):
     """The model replays the whole log on a new state machine after each append."""
-    newest = LEVEL if gid else controller_state.LEVEL
+    newest = LEVEL if gid else controller_features.LEVEL
     directory, recorded = RealDirectory(tmp_path), []
     monkeypatch.setattr(
         level_guard, "replace_file", lambda _, data: recorded.append(Identity.decode(data).level)
@@ -204,7 +204,7 @@ def test_the_recorded_level_is_the_highest_that_a_stored_log_has_reached_beyond_
                         applied += 1
 
 
-@pytest.mark.parametrize(("gid", "newest"), [(0, controller_state.LEVEL), (1, LEVEL)])
+@pytest.mark.parametrize(("gid", "newest"), [(0, controller_features.LEVEL), (1, LEVEL)])
 def test_an_entry_of_a_later_version_does_not_lock_this_version_out(gid, newest, tmp_path):
     rise = commands.raise_level(newest + 1) if gid else pb.AdminRequest(level=newest + 1).SerializeToString()
     with (
@@ -237,7 +237,7 @@ def test_a_process_does_not_start_on_a_directory_of_a_later_version() -> None:
             assert rejected.returncode == 1 and "start the newer version" in rejected.stderr
 
 
-@pytest.mark.parametrize(("gid", "newest"), [(0, controller_state.LEVEL), (1, LEVEL)])
+@pytest.mark.parametrize(("gid", "newest"), [(0, controller_features.LEVEL), (1, LEVEL)])
 def test_this_version_rejects_the_level_of_a_later_one(gid: int, newest: int) -> None:
     identity = Identity("cluster", gid, 1, "rocksdb", 1, {}, newest)
     check_recorded_level(Identity.decode(identity.encode()))

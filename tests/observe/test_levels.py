@@ -10,7 +10,7 @@ import pytest
 from shardkv.observe.collecting.backup_times import KNOWS_LEVEL, BackupTimes
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.levels import PROBATION_SECONDS, assess_rise, describe_levels
-from shardkv.shardctrler.machine import LEVEL as CONTROLLER_LEVEL
+from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
 from shardkv.shardctrler.shard_map import Config
 from shardkv.web.document import page_json
 from shardkv.wire.kv.features import LEVEL

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.codec import config_to_pb, group_to_pb
-from shardkv.shardctrler.machine import LEVEL, ControllerMachine
+from shardkv.shardctrler.features import LEVEL
+from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.recovery.foreign_groups import DISCOVERY_SECONDS, ForeignGroups
 from shardkv.shardctrler.recovery.loss import GroupLossRecovery
 from shardkv.shardctrler.server import ControllerServer

@@ -12,8 +12,8 @@ from shardkv.shardctrler.balance.balancer import Balancer
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
 from shardkv.shardctrler.balance.rules import ClusterStatistics
 from shardkv.shardctrler.balance.state import ON, BalancerState
+from shardkv.shardctrler.features import LEVEL
 from shardkv.shardctrler.locating.split_merge_gate import SplitMergeGate
-from shardkv.shardctrler.machine import LEVEL
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.sim.models.balance_model import START_MS
 

@@ -8,7 +8,8 @@ from bench.controllers.state import apply, join_of
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.machine import LEVEL, ControllerMachine
+from shardkv.shardctrler.features import LEVEL
+from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.wire.util.steps import ITEMS_PER_STEP
 from tests.sim.environment.disk import SimDisk
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from unittest import mock
 
-from shardkv.shardctrler.machine import FLOOR, LEVEL
+from shardkv.shardctrler.features import FLOOR, LEVEL
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.status import ReplicaStatus
 

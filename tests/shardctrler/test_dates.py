@@ -13,7 +13,8 @@ from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import ON
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine
+from shardkv.shardctrler.features import PLACEMENT_LEVEL
+from shardkv.shardctrler.machine import ControllerMachine
 from tests.sim.environment.disk import SimDisk
 from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import Console

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
-from shardkv.shardctrler.machine import FLOOR, LEVEL
+from shardkv.shardctrler.features import FLOOR, LEVEL
 from shardkv.wire.kv import features
 from tests.helpers.cases import cases
 from tests.shardctrler.older_controllers import controllers_supporting, founded_by_an_earlier_release

@@ -9,7 +9,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.codec import change_from_pb
-from shardkv.shardctrler.machine import NODES_LEVEL, POLICY_LEVEL
+from shardkv.shardctrler.features import NODES_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import Config, Retention, summarize_change
 from shardkv.wire.util.steps import run_at_once

@@ -2,7 +2,7 @@
 
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.machine import POLICY_LEVEL
+from shardkv.shardctrler.features import POLICY_LEVEL
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 

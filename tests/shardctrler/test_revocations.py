@@ -9,7 +9,7 @@ from shardkv.admin.revocations import read_directory, read_given, restore_revoca
 from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import MAX_REVOCATION_BYTES, MAX_REVOCATIONS, Accounts
-from shardkv.shardctrler.machine import POLICY_LEVEL
+from shardkv.shardctrler.features import POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.util.steps import run_at_once
 from tests.shardctrler.sample_messages import request

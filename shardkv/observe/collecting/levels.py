@@ -6,7 +6,7 @@ import asyncio
 
 from shardkv.observe.collecting.fan_out import FanOut
 from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS, Overview
-from shardkv.shardctrler.machine import LEVEL as CONTROLLER_LEVEL
+from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer

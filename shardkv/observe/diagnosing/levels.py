@@ -17,7 +17,7 @@ from math import ceil
 from shardkv.observe.collecting.backup_times import ANNOUNCE_SECONDS
 from shardkv.observe.collecting.levels import lagging_groups, levels_in, newest_level
 from shardkv.observe.collecting.overview import Overview
-from shardkv.shardctrler.machine import NEWEST_FEATURES
+from shardkv.shardctrler.features import NEWEST_FEATURES
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.status import BackupStatus, ReplicaStatus, reachable

@@ -31,7 +31,7 @@ from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.raft.machine import STAMP, InMemoryMachine, check_level
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index
 from shardkv.raft.replica import Replica
-from shardkv.shardctrler import machine as controller_state
+from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.state import commands, layout
@@ -47,7 +47,7 @@ UPGRADE_PREFIX = bytes([commands.RAISE_LEVEL])
 def check_recorded_level(identity: Identity) -> None:
     """Raise StorageError if the directory's feature level is higher than this release supports."""
     if identity.gid == CONTROLLER_GROUP:
-        check_level(identity.level, controller_state.LEVEL, "the controllers'")
+        check_level(identity.level, controller_features.LEVEL, "the controllers'")
     else:
         check_level(identity.level, features.LEVEL, "the group's")
 
@@ -70,7 +70,7 @@ class LevelGuard:
                 self._before_group_snapshot,
             )
         else:
-            self._max_level = controller_state.LEVEL
+            self._max_level = controller_features.LEVEL
             machine.on_checked = self._before_controller_snapshot
         # A new leader proposes entries before it has replayed its log, and so may repeat an earlier upgrade.
         self._stored_level = max(self._levels_in(replica.stored_entries()), default=0)

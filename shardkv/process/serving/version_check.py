@@ -15,7 +15,7 @@ from random import Random
 from shardkv.process.directory.identity import CannotStart, read_identity
 from shardkv.process.options import CONTROLLER_GROUP, ProcessOptions
 from shardkv.raft.interfaces import Directory
-from shardkv.shardctrler import machine as controller_state
+from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, HandshakeFailed, Unreachable
 from shardkv.wire.kv import features
@@ -36,7 +36,7 @@ async def check_member_versions(
 ) -> None:
     """Raise CannotStart if another member replies with a release before the previous one."""
     found = read_identity(directory, str(options.data.absolute()))
-    floor = controller_state.FLOOR if options.gid == CONTROLLER_GROUP else features.FLOOR
+    floor = controller_features.FLOOR if options.gid == CONTROLLER_GROUP else features.FLOOR
     if found is not None and found.level > floor:
         return  # No earlier release can be a member at this level.
     login = NodeLogin(options.member, secrets)

@@ -18,7 +18,7 @@ from shardkv.process.directory.identity import CannotStart
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.machine import LEVEL
+from shardkv.shardctrler.features import LEVEL
 from shardkv.shardctrler.nodes import bookkeeping, placement, planner
 from shardkv.shardctrler.nodes.client import list_nodes, node_history
 from shardkv.shardctrler.nodes.reports import fetch_report
