@@ -17,7 +17,7 @@ from math import ceil
 from shardkv.observe.collecting.backup_times import ANNOUNCE_SECONDS
 from shardkv.observe.collecting.levels import lagging_groups, levels_in, newest_level
 from shardkv.observe.collecting.overview import Overview
-from shardkv.shardctrler.machine import NEWEST_FEATURES
+from shardkv.shardctrler.features import NEWEST_FEATURES
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.status import BackupStatus, ReplicaStatus, reachable
@@ -112,8 +112,9 @@ def describe_levels(overview: Overview) -> list[str]:
     """The lines of `status` and of the web page. Usually, there is only one."""
     lines = [f"feature levels: {_format_levels(overview)}"]
     if hold_seconds := _hold_seconds(overview):
+        held = "the rise" if lagging_groups(overview) else "these are the newest levels, and any later rise"
         lines.append(
-            f"the levels are on hold for another {format_duration(ceil(hold_seconds))}. "
+            f"{held} is on hold for another {format_duration(ceil(hold_seconds))}. "
             "`shardkv admin raise-level --hold 0` ends that"
         )
     if not lagging_groups(overview):
