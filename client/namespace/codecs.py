@@ -59,10 +59,13 @@ def _reject(value: object) -> NoReturn:
 class _JsonCodec:
     """Compact JSON with sorted keys, so that the servers can compare values by their bytes."""
 
+    # With options, `json.dumps` would create an encoder for each value.
+    _encode_plain = json.JSONEncoder(allow_nan=False, default=_reject).encode
+    _encode_sorted = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
+
     def encode(self, value: Any, /) -> bytes:
         # The round trip turns numbers into strings where they are keys, so they sort as they will once decoded.
-        plain = json.loads(json.dumps(value, allow_nan=False, default=_reject))
-        return json.dumps(plain, ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode()
+        return self._encode_sorted(json.loads(self._encode_plain(value))).encode()
 
     def decode(self, data: bytes, /) -> Any:
         return json.loads(data)

@@ -7,7 +7,7 @@ replies, and `dispatch.py` executes them here or forwards them. The methods rais
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Any
 
 from shardkv import kv_pb2_grpc as pb_grpc
@@ -122,11 +122,7 @@ class KVService(pb_grpc.KVServicer):
             operation = KeyOperation(RANGE, request.start, argument)
         done = await self.read_one(context, operation)
         finished, cursor, pairs = frames.unpack_page(done.result)
-        items = [
-            _item_with_version(key, data) if has_entries else pb.Item(key=key, value=data)
-            for key, data in pairs
-        ]
-        return pb.ScanReply(items=items, more=not finished, next=cursor)
+        return _scan_reply(pairs, has_entries, more=not finished, following=cursor)
 
     async def List(self, request: pb.ListRequest, context: Any) -> pb.ListReply:
         async def read_page(pages: ListPager) -> bytes:
@@ -214,11 +210,8 @@ class KVService(pb_grpc.KVServicer):
         flags = frames.KEYS_ONLY if request.keys_only else frames.ENTRIES
         page, next_group = await self._snapshot_page(request, context, request.reverse, request.limit, flags)
         finished, cursor, pairs = frames.unpack_page(page)
-        items = [
-            pb.Item(key=key) if request.keys_only else _item_with_version(key, data) for key, data in pairs
-        ]
         following = next_group if finished else cursor
-        return pb.ScanReply(items=items, more=following is not None, next=following)
+        return _scan_reply(pairs, not request.keys_only, more=following is not None, following=following)
 
     async def SnapshotCount(self, request: pb.SnapshotCountRequest, context: Any) -> pb.CountReply:
         tally, next_group = await self._snapshot_page(
@@ -298,9 +291,18 @@ def _item_of(change: Change | PastChange) -> pb.Item:
     )
 
 
-def _item_with_version(key: bytes, data: bytes) -> pb.Item:
-    entry = unpack_entry(data)
-    return pb.Item(key=key, value=entry.value, version=entry.version)
+def _scan_reply(
+    pairs: Iterable[tuple[bytes, bytes]], has_entries: bool, *, more: bool, following: bytes | None
+) -> pb.ScanReply:
+    reply = pb.ScanReply(more=more, next=following)
+    add_item = reply.items.add  # Hot path: an item that is created by itself would have to be copied.
+    for key, data in pairs:
+        if has_entries:
+            entry = unpack_entry(data)
+            add_item(key=key, value=entry.value, version=entry.version)
+        else:
+            add_item(key=key, value=data)
+    return reply
 
 
 async def _list(request: pb.ListRequest, read: Callable[[ListPager], Awaitable[bytes]]) -> pb.ListReply:
