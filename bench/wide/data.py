@@ -69,7 +69,7 @@ class Sizes(NamedTuple):
 
     @property
     def blobs(self) -> int:
-        return self.table_keys // 95
+        return self.table_keys // 94
 
     @property
     def stored_bytes(self) -> int:

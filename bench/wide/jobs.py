@@ -27,7 +27,8 @@ from bench.wide.via_command import ViaCommand
 TTL_SECONDS = 3600  # No key expires during a run.
 POOL_KEYS = 20  # A job that overwrites keys takes turns among so many.
 # A waiter gets a random time in this range to begin waiting, so that the job is in step with no timer.
-WAIT_SECONDS = (0.02, 0.04)
+# The watch of etcd's waiter starts at a past revision, and so takes up to 0.1 s to become current.
+WAIT_SECONDS = (0.12, 0.15)
 # A group spends only a small share of its time in write barriers, so it would delay snapshots without a pause.
 SNAPSHOT_PAUSE_SECONDS = 0.1
 # The change log's times can lag behind this process's clock, so a period is kept so far from other writes.
