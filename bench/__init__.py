@@ -12,9 +12,8 @@ command line (`command.py`), the isolation from the shell's settings (`isolation
     Other stores    `vs_etcd/` compares with etcd and others, `redis_proxy.py` with Redis, and
                     `celery_brokers.py` with Celery on Redis. `vs_sharded/` compares migrations with those of
                     Valkey and MongoDB.
-    Features        `transactions.py`, `snapshots.py`, `queues.py`, `expiry.py`, `migration.py` and `backups.py`
-                    measure one each. `load_dump.py` compares those two commands with plain calls.
-                    `tracing.py` measures what a span adds to a call.
+    Features        `transactions.py`, `snapshots.py`, `queues.py`, `expiry.py` and `migration.py` measure one
+                    each under load. `tracing.py` measures what a span adds to a call.
     Stress          `overload.py` offers too much load, `hostile.py` floods the port with connections,
                     `slow_syncs.py` delays syncs, and `cold_data.py` has more data than cache.
     Size            `scale.py` has many keys, shards or watchers, and `many_groups.py` many groups.
