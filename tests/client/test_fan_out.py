@@ -7,8 +7,10 @@ import pytest
 from shardkv.client import Busy
 from shardkv.client.ranges.counting import WideCount
 from shardkv.client.ranges.fan_out import OPTIONS, pieces_of, probe_count
+from shardkv.client.requests import ScanPager
 from shardkv.client.watches.wide_listing import CutSegment
 from shardkv.shardctrler.shard_map import Shard
+from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import pack_tally
 from shardkv.wire.kv.watches import WatchCursor, WatchSegment, WatchUpdate
 
@@ -86,3 +88,11 @@ def test_a_listing_continues_after_an_unfinished_shard_with_exactly_its_remainin
     (_, first_end), *others = ranges
     assert update.segments == (listed, WatchSegment(((b"0", first_end), *others), None, 1))
     assert cut.finished_shards == 0
+
+
+def test_only_a_long_scan_asks_for_larger_pages_and_never_for_more_than_its_limit():
+    pages, limits = ScanPager(b"a", b"z", 9500, reverse=False, keys_only=False), []
+    while (request := pages.next_request()) is not None:
+        limits.append(frames.unpack_scan(request[2])[1])
+        pages.on_page(frames.pack_page(False, b"b", [(b"a", b"")] * limits[-1]))
+    assert limits == [1000, 1000, 1000, 1000, 4000, 1500]
