@@ -301,12 +301,15 @@ class Driver(ClerkBase):
         waiters: list[ThreadWaiter | ShardKVError] = []
         requests = list(requests)
         try:
-            if traffic_class == READ_TRAFFIC and requests and not return_errors:
-                results = self._read_directly(requests, timeout, waiters)
-                if results is not None:
-                    return results
+            results: list[Any] = []
+            if traffic_class == READ_TRAFFIC and not return_errors:
+                deadline = self._deadline(timeout)
+                while requests and (part := self._read_directly(requests, deadline, waiters)):
+                    results += part
+                    requests, timeout = requests[len(part) :], self._remaining(deadline)
+                    waiters.clear()
             self._enqueue_many(requests, traffic_class, timeout, return_errors, waiters)
-            return _results_of(waiters, return_errors)
+            return results + _results_of(waiters, return_errors)
         except BaseException:
             # The call has ended, so the writes that are not sent yet must never be.
             for waiter in reversed(waiters):
@@ -315,21 +318,21 @@ class Driver(ClerkBase):
             raise
 
     def _read_directly(
-        self, reads: list[Request], timeout: float | None, waiters: list[ThreadWaiter | ShardKVError]
-    ) -> list[Result] | None:
-        """Return the results of these reads, or None if they cannot take the direct path."""
+        self, reads: list[Request], deadline: float, waiters: list[ThreadWaiter | ShardKVError]
+    ) -> list[Result]:
+        """Return the results of the first reads, or none if they cannot take the direct path."""
         self._check_caller()
-        direct, seconds = self._direct, self.timeout if timeout is None else check_seconds(timeout)
-        attempt = None if direct is None else direct.prepare_reads(reads, seconds)
+        direct = self._direct
+        attempt = None if direct is None else direct.prepare_reads(reads, self._remaining(deadline))
         if direct is None or attempt is None:
-            return None
+            return []
         if attempt.route is None:  # The first read earns a route in the core. The others do not wait for it.
-            self._enqueue_many(reads[1:], READ_TRAFFIC, timeout, False, waiters)
+            self._enqueue_many(reads[1:], READ_TRAFFIC, self._remaining(deadline), False, waiters)
             return [self._attempt(direct, attempt), *_results_of(waiters, False)]
         results = attempt.results
         results[0] = self._attempt(direct, attempt)
-        missing = [read for read, result in zip(reads, results, strict=True) if result is None]
-        self._enqueue_many(missing, READ_TRAFFIC, self._remaining(attempt.deadline), False, waiters)
+        missing = [read for read, result in zip(reads, results, strict=False) if result is None]
+        self._enqueue_many(missing, READ_TRAFFIC, self._remaining(deadline), False, waiters)
         late_results = iter(_results_of(waiters, False))
         return [result or next(late_results) for result in results]
 

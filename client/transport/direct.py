@@ -281,10 +281,14 @@ class DirectPath(Generic[S]):
         return attempt
 
     def prepare_reads(self, requests: Sequence[Request], timeout: float) -> Attempt[S] | None:
-        """Like `prepare` for the first read, with all in its frame. They must have one kind and one group."""
+        """Like `prepare` for the first read, with up to a full frame of them, of one kind and one group."""
         attempt = self.prepare(*requests[0], READ_TRAFFIC, timeout)
-        if attempt is None or len(requests) > _MAX_READS:
+        if attempt is None:
             return None
+        if len(requests) > _MAX_READS:
+            if attempt.route is not None and attempt.route.rtt_seconds > self.options.max_serial_rtt_seconds:
+                return None
+            requests = requests[:_MAX_READS]
         attempt.results = [None] * len(requests)
         if len(requests) == 1:
             return attempt

@@ -98,6 +98,9 @@ class DirectOptions:
     lone_calls: int = 8
     # A request of this size fits into the empty send buffer of a `BlockingStream`, so sending never blocks.
     max_request_bytes: int = 64 << 10
+    # Reads that fill several frames take the path, one frame at a time, only up to this RTT. Beyond it, the
+    # core is faster, because it pipelines its frames.
+    max_serial_rtt_seconds: float = 0.003
     # A call with less time is left to the core, which does not send it if its time has passed.
     min_timeout_seconds: float = 0.001
     # After this long, one call goes through the core again, which keeps its choice of replica and its clocks

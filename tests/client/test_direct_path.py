@@ -206,6 +206,20 @@ def test_a_caller_with_only_multi_gets_reaches_the_direct_path(cluster: Throwawa
         until(lambda: is_direct(clerk, read), seconds=15, poll_seconds=0.0005)
 
 
+@pytest.mark.parametrize(("rtt_seconds", "frames"), [(0.001, 3), (0.05, 0)])
+def test_many_reads_take_successive_direct_frames_unless_the_leader_is_far(
+    clerk: ShardClerk, rtt_seconds: float, frames: int
+) -> None:
+    pairs = {b"key/%d" % number: b"%d" % number for number in range(2100)}
+    put_all(clerk, pairs)
+    go_direct(clerk)
+    for route in path_of(clerk)._routes.values():
+        route.rtt_seconds = rtt_seconds
+    with mock.patch.object(BlockingStream, "call", autospec=True, side_effect=BlockingStream.call) as call:
+        assert clerk.multi_get(pairs) == pairs
+    assert call.call_count == frames
+
+
 def test_the_core_reads_what_does_not_fit_into_a_direct_reply(clerk: ShardClerk) -> None:
     pairs = {b"key/%d" % number: bytes([number]) * 1_000_000 for number in range(6)}
     put_all(clerk, pairs)
