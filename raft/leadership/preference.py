@@ -14,6 +14,7 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol import fitness
 from shardkv.raft.protocol.messages import NO_NODE, NodeId
 from shardkv.raft.protocol.progress import Mode
+from shardkv.raft.protocol.replication import holds_entries
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.replica import Replica
 from shardkv.wire.util import backoff
@@ -72,4 +73,6 @@ def _can_lead(replica: Replica, node: NodeId) -> bool:
     if replica.node.pace.is_slow(peer):
         return False
     is_healthy = peer.health.is_responding and fitness.is_fit(role, node)
-    return is_healthy and peer.mode is Mode.REPLICATE and peer.match_index >= core.commit_index
+    lacks_only_held = not peer.in_flight and holds_entries(core, role, peer)
+    keeps_up = peer.match_index >= core.commit_index or lacks_only_held
+    return is_healthy and peer.mode is Mode.REPLICATE and keeps_up

@@ -85,6 +85,8 @@ def on_read_index(raft: RaftState, sender: NodeId, message: ReadIndex) -> None:
     were lost.
     """
     if isinstance(raft.role, Leader):
+        if sender in raft.role.progress:
+            raft.role.progress[sender].is_reading = True
         request = ReadRequest(message.seq, sender)
         reads = raft.role.reads
         commit_index_is_current = raft.commit_index >= raft.role.term_start

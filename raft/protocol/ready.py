@@ -70,6 +70,8 @@ class DriverHealth:
     awaits_commits: bool = False  # Clients wait for entries to be applied here, so the leader should not delay.
     # The driver calls `Raft.hedge_read_round`, so a ReadIndex round may go to a quorum only.
     thrifty_reads: bool = False
+    # A spare follower gets at most one append in this time. Unless it is 0, the driver heeds `Raft.held_until`.
+    spare_append_seconds: float = 0.0
     apply_is_paused: bool = False  # While this is set, no `Ready` has committed entries.
     # This has the same effect. It is set while entries that were delivered still wait to be applied.
     apply_is_blocked: bool = False

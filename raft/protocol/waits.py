@@ -96,6 +96,11 @@ class Wait:
         """The longer of the last two samples."""
         return self._estimate(max(self._last, self._before_last), now, hold_seconds)
 
+    def was_within(self, seconds: float) -> bool:
+        """Whether one of the last two samples, however old, took at most this long."""
+        has_last = self._ended_at > -inf  # A missing sample has the duration 0, and must not count.
+        return (has_last and self._last <= seconds) or 0 < self._before_last <= seconds
+
     def standing(self, now: float, hold_seconds: float = HOLD_SECONDS) -> float:
         """The shortest sample of the last few seconds. The one in progress does not raise it."""
         return min(self._standing.seconds, self.low(now, hold_seconds))

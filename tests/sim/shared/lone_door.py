@@ -25,7 +25,7 @@ WRITE_SECONDS = 0.005  # A healthy group commits a write within about this time.
 
 
 class LoneDoor(ClerkDoor):
-    """It makes one call on one key at a time. Any other kind of call would bypass the direct path."""
+    """It makes one call on one key at a time, so that it stays on the direct path."""
 
     def actions(self):
         return {self.add: 6, self.write_twice: 2, self.read: 1}
