@@ -216,6 +216,28 @@ async def test_a_hold_that_arrives_during_a_round_stops_it(cluster):
 
 
 @in_old_cluster
+async def test_a_leader_that_is_deposed_during_a_round_does_not_ignore_a_hold_of_its_successor(cluster):
+    world, is_held = cluster.world, asyncio.Event()
+
+    async def depose_and_hold(overview, dialer):
+        if not levels.assess_rise(overview).is_due:
+            return
+        if not world.network.blocked_links:
+            world.network.isolate((await world.leader(0)).address, [each.address for each in world.of(0)])
+            await asyncio.sleep(ROUND)
+            await cluster.hold("1d")
+            is_held.set()
+        await is_held.wait()  # The successor's round must not overtake the hold.
+
+    await cluster.upgrade()
+    # Only the groups are left to raise, for which the deposed leader needs no other controller.
+    await (await world.leader(0)).controller.handle("ctl.raise_level", b"%d" % NEW[0])
+    with mock.patch.object(level_raiser, "add_bystanders", depose_and_hold):
+        await is_held.wait()
+        assert await cluster.levels_after(ROUND) == OLD | {0: NEW[0]}
+
+
+@in_old_cluster
 async def test_the_command_waits_for_neither_the_hour_nor_a_hold(cluster):
     await cluster.upgrade()
     await cluster.hold("1d")

@@ -18,14 +18,15 @@ from shardkv.admin.restore_settings import (
 )
 from shardkv.admin.revocations import read_given, remember_revocations
 from shardkv.process.certificates import Authority
-from shardkv.process.cluster_wide.lingering_access import LingeringAccess
+from shardkv.process.cluster_wide import lingering_access
+from shardkv.process.cluster_wide.lingering_access import RETRY_SECONDS, LingeringAccess
 from shardkv.process.cluster_wide.revocation_checks import check_name_is_free
 from shardkv.process.secret_file import fresh_secret
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import MAX_REVOCATIONS, NO_TOKEN, Accounts
 from shardkv.shardctrler.client import AdminRefused, BadQuery
 from shardkv.shardctrler.nodes_pb2 import Node
-from shardkv.shardctrler.rejections import AdminRejection
+from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.security.auth import Caller, issued_ms
 from shardkv.wire.security.secrets import Verifier, key_id
@@ -140,6 +141,49 @@ async def test_no_renewal_follows_a_rejected_request_or_a_new_secret_by_hand(wor
         cluster.can_renew = True
         await asyncio.sleep(30)
         assert cluster.secret == by_hand
+
+
+@in_world(groups=(1,))
+async def test_enabling_access_control_again_warns_of_the_old_secret_and_does_not_claim_that_it_is_off(world):
+    with Cluster(world) as cluster:
+        await cluster.change(set_user=admin("root"))
+        cluster.can_renew = False
+        await cluster.change(access_control={"enabled": True, "force": True})
+        assert "The old secret keeps" in await cluster.change(access_control={"enabled": True})
+
+
+@in_world(groups=(1,))
+async def test_a_secret_is_recorded_as_withdrawn_even_if_its_renewal_succeeds_at_once(world):
+    with Cluster(world) as cluster:
+        await cluster.add_admins()
+        old = cluster.secret
+        assert not await cluster.change(remove_user={"name": "ann"})
+        assert cluster.secret != old and key_id(old).hex() in cluster.accounts.withdrawn_secrets
+
+
+@in_world(groups=(1,))
+async def test_the_leader_polls_slowly_for_a_withdrawn_secret_until_every_process_has_replied(world):
+    silent = world.of(1)[0]
+    with (
+        Cluster(world) as cluster,
+        mock.patch.object(lingering_access, "take_census", wraps=lingering_access.take_census) as census,
+    ):
+        old = cluster.secret
+        await world.crash(silent)
+        await cluster.add_admins()
+        renewed = cluster.secret
+        await asyncio.sleep(6 * RETRY_SECONDS)
+        assert 2 <= census.call_count <= 6 and cluster.secret == renewed
+
+        await world.start(silent)  # It has missed the first renewal, but follows the next.
+        silent.server.host.status = lambda: ReplicaStatus(
+            secrets=[key_id(old if cluster.secret == renewed else cluster.secret).hex()]
+        )
+        await asyncio.sleep(3 * RETRY_SECONDS)
+        assert cluster.secret != renewed
+        census.reset_mock()
+        await asyncio.sleep(3 * RETRY_SECONDS)
+        assert not census.called
 
 
 @in_world(groups=(1,))
@@ -304,6 +348,30 @@ async def test_a_certificate_stays_valid_while_a_node_does_not_report_its_own(wo
     with Cluster(world, has_secret=False) as cluster:
         assert await decommission(world, world.nodes[3]) == Node.SHARED
         assert not cluster.accounts.revoked
+
+
+@pytest.mark.costly
+@with_nodes()
+async def test_the_certificate_of_a_pod_stays_valid_although_the_other_nodes_report_different_ones(world):
+    pod = world.add_node(host="shardkv-3.shardkv.default.svc")
+    await world.until(lambda: len(world.table.nodes) == 4)
+    certify(world.nodes, 1, 2, 3, 4)
+    await world.rest()
+    with Cluster(world, has_secret=False) as cluster:
+        assert await decommission(world, pod) == Node.SHARED
+        assert not cluster.accounts.revoked
+
+
+@pytest.mark.costly
+@with_nodes(slots=(1, 1, 1, 1))
+async def test_a_rejected_revocation_is_retried_unless_a_replica_uses_the_certificate(world):
+    certify(world.nodes, 1, 2, 3, 4)
+    await world.rest()
+    reply = pb.AdminReply(refusal=RejectionCode.BAD_REQUEST, message="too many revocations")
+    with Cluster(world, has_secret=False), mock.patch.object(LingeringAccess, "_revoke", return_value=reply):
+        assert await decommission(world, world.nodes[3]) == Node.HELD
+        reply.refusal = RejectionCode.UNSAFE
+        await world.until(lambda: any(node.access == Node.SHARED for node in world.table.nodes.values()))
 
 
 @pytest.mark.costly
