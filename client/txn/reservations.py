@@ -206,6 +206,9 @@ class Reservation:
         self._addresses: dict[Gid, str] = {}  # The replicas that may have it in their queues.
         self._replies: list[asyncio.Future[bytes | Unreachable]] = []  # Those of the last `_request`.
         self._is_guarded = False
+        # Whether the last poll has got only WAITING. If its wait then runs out, the next one finds the same
+        # line, and so begins with a long poll.
+        self._is_blocked = False
         self._is_contended = False  # Whether it has had a conflict or a wait, so that its keys stay hot.
         self.has_left = False
         self._pollers: Pollers | None = None  # It has one of these slots.
@@ -380,7 +383,6 @@ class Reservation:
         unreachable: list[Gid] = []  # The groups in which no leader has replied to the last request.
         retries = Retries(inf, BACKOFF_SECONDS, client.rng)  # The caller cancels the wait.
         has_time_for_long_polls = poll_seconds > LONG_POLL_SECONDS + TURN_SECONDS
-        found: set[Outcome | None] = set()  # The outcomes of the last request.
         parts = self._parts()
         while parts and not (self.has_left or client.is_closed):
             if any(self._loop.time() < client.rejects_until.get(gid, 0.0) for gid in parts):
@@ -394,7 +396,7 @@ class Reservation:
                 action = Action.JOIN  # It waits only once it has one ticket for all groups, and all reply.
             elif self._is_guarded:
                 action = Action.GUARD
-            elif found == {Outcome.WAITING} and has_time_for_long_polls and len(parts) == 1:
+            elif self._is_blocked and has_time_for_long_polls and len(parts) == 1:
                 action = Action.LONG_WAIT
             else:
                 action = Action.WAIT
@@ -402,8 +404,9 @@ class Reservation:
             outcomes = await self._request(action, requested)
 
             found = set(outcomes.values())
+            self._is_blocked = found == {Outcome.WAITING}
             was_held_long = self._loop.time() - sent_at > LONG_POLL_SECONDS / 2  # A short poll times out first.
-            if found == {Outcome.WAITING} and was_held_long:
+            if self._is_blocked and was_held_long:
                 self.is_crowded = True
                 if renewable_limit is not None and not renewable_limit.expired():
                     renewable_limit.reschedule(self._loop.time() + poll_seconds)
@@ -440,6 +443,8 @@ class Reservation:
         if self not in self._client.active and not self._is_for_commit:
             pollers = self._find_pollers(is_overdue=False)
             self.is_crowded = pollers.is_full
+            if pollers.is_full:  # Others may wait behind it, and need an early reply as a sign of progress.
+                self._is_blocked = False
             # Those that only read a key do not conflict. If their waits kept it hot, they would queue for ever.
             self.has_waited = pollers.is_full and self._writes_any([pollers.key])
             try:

@@ -8,7 +8,7 @@ from math import inf
 import pytest
 
 from shardkv.client import DeadlineExceeded
-from shardkv.client.txn.reservations import Reservation, footprint_of
+from shardkv.client.txn.reservations import MAX_RESERVATIONS_PER_KEY, Reservation, footprint_of
 from shardkv.wire.kv.reservations import LONG_POLL_SECONDS, POLL_SECONDS, TURN_SECONDS
 from tests.client import scripted_transactions as scripted
 from tests.client.scripted_transactions import BOTH, Queues, body_of
@@ -64,6 +64,22 @@ async def test_a_clerk_sends_long_polls_once_it_has_had_to_wait_in_its_only_grou
     queues.replies[1] = [scripted.WAITING, scripted.WAITING, scripted.FREE]
     assert (await queues.reserve(body, guard, timeout)).has_turn
     assert queues.actions() == actions
+
+
+@pytest.mark.parametrize(("rivals", "action"), [(0, "LONG_WAIT"), (MAX_RESERVATIONS_PER_KEY, "WAIT")])
+@in_virtual_time
+async def test_after_a_wait_has_run_out_the_next_begins_with_a_long_poll_unless_the_clerk_is_crowded(
+    rivals, action
+):
+    queues, footprint = Queues(), footprint_of(ONE_KEY)
+    queues.replies[1] = [scripted.WAITING]
+    reservation = Reservation(queues.client)
+    assert not await reservation.wait(footprint, 6)
+    queues.replies[1] = [scripted.FREE]
+    contenders = [*(Reservation(queues.client) for _ in range(rivals)), reservation]
+    assert all(await asyncio.gather(*(each.wait(footprint, 6, total_timeout=inf) for each in contenders)))
+    assert queues.actions().split()[-1] == action
+    assert await reservation.wait(footprint, 6) and queues.actions().split()[-1] == "WAIT"
 
 
 @in_virtual_time
