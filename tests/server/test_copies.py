@@ -153,9 +153,9 @@ def test_a_leaving_group_at_most_doubles_the_latencies_of_others(monkeypatch: py
         for caller in callers:
             caller.cancel()
 
-    # The p99 of one run rests on six calls, which one slow reply can decide. So the samples of three are
-    # pooled.
-    for seed in range(3):
+    # The callers share their replies, so a single slow one decides the p99 of a run, which varies by a fifth
+    # either way. It takes the samples of twelve runs to steady it.
+    for seed in range(12):
         in_world(seed=seed, groups=(1, 2, 3), replicas=1, controllers=1, shards=12)(scenario)()
     assert sorted(during)[-len(during) // 100] <= 2 * sorted(before)[-len(before) // 100]
 
