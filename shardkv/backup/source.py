@@ -303,10 +303,14 @@ async def open_view(
 
     Raises SourceLost, AccessDenied.
     """
+    # Connect to the followers meanwhile, or `sort_by_rtt` would know only the leader, and choose it.
+    connecting = asyncio.create_task(read_clocks(dialer, addresses))
     try:
         check = await start_check(dialer, addresses)
     except CheckNotStarted as error:
         raise SourceLost(f"no leader among {', '.join(addresses)} could begin a view: {error}") from None
+    finally:
+        await cancel_and_wait(connecting)
     candidates = [address for address in check.members if address not in excluded]
     # The leader comes last, because it serves the clients, and is already computing its digests.
     candidates = sorted(rng.sample(candidates, len(candidates)), key=lambda address: address == check.leader)

@@ -368,6 +368,19 @@ def test_the_source_computes_digests_only_if_the_others_do_not_all_confirm(fault
 
 
 @in_world(groups=(1,), controllers=1)
+async def test_all_replicas_are_called_before_a_source_is_chosen(world: World) -> None:
+    leader_first = sorted(world.of(1), key=lambda process: not process.raft.is_leader)
+    addresses, called = [process.address for process in leader_first], set()
+
+    async def watch(address: str, method: str, payload: bytes) -> None:
+        assert method != "kv.view" or called == set(addresses)
+        called.add(address)
+
+    view = await open_view(Scripted(watch, world._dialer), addresses, Random(1))
+    await view.release()
+
+
+@in_world(groups=(1,), controllers=1)
 async def test_a_small_backup_does_not_wait_for_a_whole_interval_between_polls(world: World) -> None:
     await filled(world)
     with mock.patch("shardkv.observe.collecting.consistency_check.POLL_INTERVAL_SECONDS", 20.0):

@@ -39,7 +39,7 @@ BACKOFF_SECONDS = (0.02, 0.2)  # The backoff between two attempts to start the c
 POLL_INTERVAL_SECONDS = 0.1  # The longest interval between two polls of a replica.
 # A replica that is computing is polled again after this share of the time so far, so that a short check ends
 # soon after its digests. The interval is at least `MIN_POLL_SECONDS`.
-POLL_SHARE = 0.05
+POLL_SHARE = 0.2
 MIN_POLL_SECONDS = 0.005
 STALL_TIMEOUT_SECONDS = 30.0  # A replica that makes no progress for this long is not compared.
 # A replica that has not replied for this long counts as silent. A distant one has connected by then.
