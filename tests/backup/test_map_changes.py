@@ -164,7 +164,7 @@ async def test_no_manifest_is_written_while_the_only_holder_of_a_shard_is_down(w
 @pytest.mark.costly
 @two_groups
 async def test_a_group_may_leave_and_be_shut_down_while_it_is_read(world):
-    pairs = await fill(world, size=40_000)
+    pairs = await fill(world, keys=80, size=40_000)  # Each group has more pages than are read ahead.
     run = Run(world, rate=100_000)
     await eventually(lambda: run.work.progress.read)
     await world.leave(2)
