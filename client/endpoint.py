@@ -68,7 +68,7 @@ class ClerkBase:
 
     @classmethod
     def from_url(cls, url: str) -> Self:
-        """Create a clerk from a URL such as `shardkv://host:port,…?timeout=5`. Raises ValueError.
+        """Create a client from a URL such as `shardkv://host:port,…?timeout=5`. Raises ValueError.
 
         Give the user before the hosts (`shardkv://app:TOKEN@host:port`), or in the options `user` and
         `token_file`. The other options are `tls_cert`, `tls_key`, `tls_ca`, `tls_crl` and `secret_file`.
@@ -77,7 +77,7 @@ class ClerkBase:
 
     @classmethod
     def from_env(cls) -> Self:
-        """Create a clerk from the environment variables that the command line reads too. Raises ValueError.
+        """Create a client from the environment variables that the command line reads too. Raises ValueError.
 
         SHARDKV_CONTROLLERS is `host:port,…`. SHARDKV_TIMEOUT, SHARDKV_USER with SHARDKV_TOKEN or
         SHARDKV_TOKEN_FILE, SHARDKV_SECRET_FILE, and SHARDKV_TLS_CERT, _KEY, _CA and _CRL are optional.

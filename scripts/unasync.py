@@ -4,7 +4,7 @@
     python -m scripts.unasync --check    # Lists the stale ones, as `make lint` does.
 
 The one real difference, how a call reaches the clerk's core, is in `client/_async/driver.py` and
-`client/_sync/driver.py`.
+`client/_sync/driver.py`. For `ShardAdmin`, it is in `shardkv/admin/_drivers.py`.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ MADE = {
     "client/snapshots/api.py": "client/_sync/snapshots.py",
     "client/txn/api.py": "client/_sync/transactions.py",
     "client/undo/api.py": "client/_sync/undo.py",
+    "shardkv/admin/api.py": "shardkv/admin/_sync_api.py",
 }
 
 
 def _module(path: str) -> str:
-    return "shardkv." + path.removesuffix(".py").replace("/", ".")
+    return "shardkv." + path.removeprefix("shardkv/").removesuffix(".py").replace("/", ".")
 
 
 WORDS = (

@@ -98,19 +98,22 @@ class ControllerUnavailable(Exception):
         tried: str = "",
         has_replied: bool = False,
         reason: Reason = Reason.OTHER,
+        is_outcome_unknown: bool = False,
     ) -> None:
         """`retry_after` is the delay in seconds that a busy controller requested.
 
         `tried` lists each controller's failure. `has_replied` means that a controller replied, but could not
         serve the call, for example because it has no leader. `reason` is the first of `REPORTED_REASONS` that
         is among those failures, or `LOOKUP_FAILED` if that applies to all of them. It is `CHANGE_MUST_WAIT` if
-        that was the leader's last reply, and then nothing was done.
+        that was the leader's last reply, and then nothing was done. `is_outcome_unknown` means that the call
+        was a change, which may have been made.
         """
         super().__init__(text)
         self.retry_after = retry_after
         self.tried = tried
         self.has_replied = has_replied
         self.reason = reason
+        self.is_outcome_unknown = is_outcome_unknown
 
     def after(self, done: str) -> ControllerUnavailable:
         """Return a copy whose message begins with `done`, the change that the command has already made."""
@@ -208,14 +211,15 @@ class _Failures:
         tried = "; ".join(listed) or "no time"
         has_replied = bool(self.replied)
         text = f"{no_result_text(has_replied)} within {self._timeout:.3g} s ({tried})"
-        if self._is_change and self.is_outcome_unknown:
+        is_outcome_unknown = self._is_change and self.is_outcome_unknown
+        if is_outcome_unknown:
             text += ". The change may have been made, or may still happen"
         reasons = [failure.reason for failure in self.by_address.values()]
         reason = next((each for each in REPORTED_REASONS if each in reasons), Reason.OTHER)
         lookup_failures = [lookup_failure(self._dialer, address) for address in self.by_address]
         if reason is Reason.OTHER and lookup_failures and all(lookup_failures):
             reason = Reason.LOOKUP_FAILED
-        return ControllerUnavailable(text, self.retry_after, tried, has_replied, reason)
+        return ControllerUnavailable(text, self.retry_after, tried, has_replied, reason, is_outcome_unknown)
 
 
 class _HedgedRequest:

@@ -55,6 +55,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 # pytest loads this module in every run, even where only the client is installed. So it imports the rest of
 # shardkv only when a cluster is used.
 if TYPE_CHECKING:
+    from shardkv.admin._sync_api import ShardAdmin
+    from shardkv.admin.api import AsyncShardAdmin
     from shardkv.client import AsyncShardClerk, Operator, ShardClerk
     from shardkv.process.local_cluster import Cluster, Process
     from shardkv.process.watchdog import Watchdog
@@ -242,6 +244,26 @@ class ThrowawayCluster:
 
         return AsyncShardClerk(self.controllers, timeout=timeout)
 
+    def admin(self, timeout: float = 30.0) -> ShardAdmin:
+        """A new blocking admin, which logs in as the operator. Later tests see its changes of the map."""
+        from shardkv.admin._sync_api import ShardAdmin
+
+        return ShardAdmin(self.controllers, timeout, **self._credentials_of_operator())
+
+    def async_admin(self, timeout: float = 30.0) -> AsyncShardAdmin:
+        """Like `admin`, for asyncio."""
+        from shardkv.admin.api import AsyncShardAdmin
+
+        return AsyncShardAdmin(self.controllers, timeout, **self._credentials_of_operator())
+
+    def _credentials_of_operator(self) -> dict[str, Any]:
+        """The arguments `tls` and `login` for a client or a dialer."""
+        from shardkv.client import Tls
+
+        cluster = self.cluster()
+        tls = Tls(**cluster.tls) if cluster.tls else None
+        return {"tls": tls, "login": self.operator if cluster.secret_file.exists() else None}
+
     def clear(self) -> None:
         """Delete every key."""
         from shardkv.client import PermissionDenied, ShardClerk
@@ -278,15 +300,13 @@ class ThrowawayCluster:
         """Request the status of each replica, which also works while the controllers are down."""
         import asyncio
 
-        from shardkv.client import Tls
         from shardkv.wire.rpc.dialer import TcpDialer
         from shardkv.wire.rpc.status import fetch_status
         from shardkv.wire.status import leader_among
 
         cluster = self.cluster()
         role, method = ("group", "kv.status") if gid else ("controller", "ctl.status")
-        replicas, tls = cluster.replicas(role, gid), Tls(**cluster.tls) if cluster.tls else None
-        dialer = TcpDialer(tls=tls, login=self.operator if cluster.secret_file.exists() else None)
+        replicas, dialer = cluster.replicas(role, gid), TcpDialer(**self._credentials_of_operator())
         try:
             statuses = await asyncio.gather(*(fetch_status(dialer, each.address, method) for each in replicas))
         finally:

@@ -33,10 +33,11 @@ SECTIONS = {
         *("Namespace", "Codec", "TypedJson", "NamespaceBatch", "NamespaceTransaction"),
         *("NamespaceAtomic", "NamespaceSnapshot"),
     ],
+    "Administration": ["ShardAdmin", "ShardMap", "ShardInfo", "MapChange", "ShardMove", "ClusterStatus"],
     "Login and TLS": ["Login", "Operator", "Tls"],
 }
 # Applications create these classes themselves. They get all others from a clerk.
-CONSTRUCTED = {"ShardClerk", "Limits", "Login", "Operator", "Tls", "ThrowawayCluster"}
+CONSTRUCTED = {"ShardClerk", "ShardAdmin", "Limits", "Login", "Operator", "Tls", "ThrowawayCluster"}
 # These members have public names, but exist for other parts of shardkv or for Python's protocols.
 INTERNAL = {
     "Transaction": {"saw_one_moment"},

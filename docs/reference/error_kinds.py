@@ -43,6 +43,7 @@ COMPUTED_KINDS = {
 SERVER_ERRORS = (CannotStart, StorageError, TooFewDescriptors)
 # The first class is reported by its code, and the second as CannotStart. `backup create` catches the others.
 NEVER_NAMED = {"AdminRefused", "LoginRejected", "SourceDiffers", "_ConfigChanged"}
+NEVER_NAMED |= {"MapChangeRefused", "MapChangeUnfinished"}  # Only `ShardAdmin` raises these.
 
 RARE_FILE_ERROR = "A file operation failed with this Python error, as can happen on a network file system."
 # A class that is not listed here is described by the first sentence of its docstring.

@@ -11,6 +11,8 @@ an error, which `errors.py` maps to a message and an exit status.
                     a benchmark has caused. `repetition.py` recognizes a change that is made already, and
                     `move_cost.py` measures the time and the data of its moves. `_superseded.py` notices that
                     a later change has undone one of them.
+    For programs    `api.py` has `AsyncShardAdmin`, from which `_sync_api.py` is generated. `_drivers.py` runs
+                    their `_calls.py`, which return the types of `results.py`.
     Groups          `membership.py` changes the members, `leader_transfer.py` moves the leadership, and
                     `levels.py` raises the feature level.
     New clusters    `founding.py` founds a cluster of nodes.

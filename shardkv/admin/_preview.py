@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
+from shardkv.admin.map_changes import gives_each_group_a_shard, submit_change
 from shardkv.admin.session import Session
 from shardkv.admin.spread import TOO_FEW_SHARDS, Show, SplitCandidate, split_largest
 from shardkv.observe.collecting.overview import POLL_INTERVAL_SECONDS
@@ -47,7 +48,7 @@ class Size:
 
 @dataclass
 class Preview:
-    """The changes that a command would make. Call `plan_request`, and then `complete`."""
+    """The changes that a command would make. `run` fills in the fields."""
 
     session: Session
     warn: Show
@@ -61,14 +62,21 @@ class Preview:
     move_sizes: dict[tuple[int, ShardId], Size] = field(default_factory=dict)
     _plan: pb.PreviewReply = field(default_factory=pb.PreviewReply)  # It stays empty without a request.
 
-    async def plan_request(self, request: pb.AdminRequest, timeout: float) -> tuple[int, str]:
+    async def run(
+        self, request: pb.AdminRequest | None, timeout: float, may_repeat: bool, on_warning: Show, show: Show
+    ) -> None:
+        """Plan a request. It fails like the real command, whose warnings go to `on_warning`."""
+        await submit_change(self.session, request, timeout, on_warning, may_repeat, send=self._plan_request)
+        await self._complete(gives_each_group_a_shard(request), timeout, show)
+
+    async def _plan_request(self, request: pb.AdminRequest, timeout: float) -> tuple[int, str]:
         """Take the place of `ControllerClient.change`, with the same result and errors."""
         self._plan = plan = await self.session.controller.preview(request, timeout)
         if plan.reply.refusal:
             raise AdminRefused(plan.reply.refusal, plan.reply.message, plan.reply.num)
         return plan.reply.num, plan.reply.message
 
-    async def complete(self, may_split: bool, timeout: float, show: Show) -> None:
+    async def _complete(self, may_split: bool, timeout: float, show: Show) -> None:
         """Measure the shards, and add the splits and moves that give every group a shard if `may_split`."""
         self.before = await self.session.controller.query(self._plan.base_num or None, timeout)
         served = await self._served_shards(timeout, show)

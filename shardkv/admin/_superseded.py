@@ -22,6 +22,12 @@ class SupersededMoves:
         self._adopts_moves = not changes
         self.reason = ""  # The first effect of a later change that was seen, if there is one.
 
+    @property
+    def warning(self) -> str:
+        """The warning for the caller. It is empty if no move is superseded."""
+        advice = "`shardkv admin history` shows that change"
+        return self.reason and f"a later change has undone or redirected a move: {self.reason}; {advice}"
+
     def update(self, config: Config, awaited: Collection[ShardId]) -> None:
         """Take in the current map, and those of its shards that the wait has not yet seen served."""
         if self.reason or config.num < self._num:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 
-from shardkv.admin.errors import Failed
+from shardkv.admin.errors import UNREACHABLE, Failed
+from shardkv.admin.map_wait import WaitOutcome, shards_to_split_or_merge
 from shardkv.admin.repetition import is_repetition
 from shardkv.admin.session import Session
-from shardkv.observe.collecting.overview import Overview
+from shardkv.admin.spread import Show, spread_shards
+from shardkv.observe.collecting.overview import AwaitedShards, Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Shard
 
 
@@ -44,6 +47,60 @@ async def submit_change(
     if warning:
         on_warning(warning)
     return before or num - 1, num
+
+
+async def submit_when_arrived(
+    session: Session,
+    request: pb.AdminRequest | None,
+    timeout: float,
+    on_warning: Callable[[str], None],
+    may_repeat: bool,
+    wait: Callable[[AwaitedShards], Awaitable[WaitOutcome]] | None,
+) -> tuple[int, int]:
+    """Like `submit_change`, but if a shard to split or merge is still moving, `wait` for it and try again."""
+    try:
+        return await submit_change(session, request, timeout, on_warning, may_repeat)
+    except AdminRefused as error:
+        if error.kind != RejectionCode.MOVING or request is None:
+            raise
+        if wait is None:
+            raise AdminRefused(error.kind, f"{error}. Add --wait to wait for the move") from None
+    outcome = await wait(await shards_to_split_or_merge(session, request, timeout))
+    if outcome.failure:
+        raise Failed(f"the {request.WhichOneof('op')} is not made, because {outcome.failure}", UNREACHABLE)
+    return await submit_change(session, request, timeout, on_warning, may_repeat)
+
+
+def gives_each_group_a_shard(request: pb.AdminRequest | None) -> bool:
+    """Whether shards are split after this request if there are fewer than groups."""
+    return request is not None and request.WhichOneof("op") in ("join", "rebalance")
+
+
+async def spread_after(
+    session: Session,
+    request: pb.AdminRequest | None,
+    num: int,
+    timeout: float,
+    wait_timeout: float | None,
+    show: Show,
+    warn: Show,
+    on_failure: Show,
+) -> int:
+    """Give each group a shard if the request calls for that, and return the last configuration.
+
+    `wait_timeout` is None if the caller does not wait. A failure then only goes to `on_failure`, because the
+    request itself has succeeded.
+    """
+    if not gives_each_group_a_shard(request):
+        return num
+    seconds = timeout / 2 if wait_timeout is None else wait_timeout
+    try:
+        return await spread_shards(session, num, timeout, seconds, show, warn)
+    except Failed as error:
+        if wait_timeout is not None:
+            raise
+        on_failure(str(error))
+        return num
 
 
 async def _accept_repetition(

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
+from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import (
     POLL_INTERVAL_SECONDS,
@@ -19,7 +20,9 @@ from shardkv.observe.diagnosing.migrations import MoveProgress
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change, Shard
+from shardkv.wire.util.text import plural
 
+WAIT_SECONDS = 600.0  # By default, a wait gives up after this long without progress.
 RELEASE_SECONDS = 1.0  # Time for a migration's source to delete its copy once the target serves.
 MAX_REASONS = 3  # An error names no more than this many reasons why shards are not served.
 
@@ -32,6 +35,33 @@ class WaitOutcome:
     skipped: int = 0  # The number of unrelated shards that a fault holds up.
     departed: Collection[DepartedGroup] = ()  # Those of the leaving groups that are running or still needed.
     failure: str = ""  # This says what was still missing when the wait ended.
+
+    @property
+    def warning(self) -> str:
+        """The warning about the skipped shards. It is empty if there are none."""
+        others = plural(self.skipped, "unrelated shard")
+        return f"a fault holds up {others}; `shardkv admin status` shows why" if self.skipped else ""
+
+    def check(self, num: int) -> None:
+        """Raise Failed if the wait for configuration `num` has ended too early."""
+        if self.failure:
+            raise Failed(f"configuration {num} is made, but {self.failure}", UNREACHABLE)
+
+
+def concerned_shards(request: pb.AdminRequest) -> Callable[[Shard], bool] | None:
+    """Select the shards that a request is about, even if a repetition changes none. None means all."""
+    match request.WhichOneof("op"):
+        case "join":
+            return lambda shard: any(shard.gid == group.gid for group in request.join.groups)
+        case "move":
+            return lambda shard: shard.id == request.move.shard
+        case "split":
+            return lambda shard: request.split.key in (shard.start, shard.end)
+        case "merge":
+            return lambda shard: shard.id == request.merge.shard
+        case "leave":
+            return lambda shard: False  # `MapWait` asks the leaving groups which shards they still have.
+    return None
 
 
 def awaited_shards(changes: Collection[Change], concerns: Callable[[Shard], bool] | None) -> AwaitedShards:

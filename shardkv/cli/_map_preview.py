@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import click
 
 from shardkv.admin._preview import Preview, Size
-from shardkv.admin.map_changes import submit_change
 from shardkv.admin.session import Session
 from shardkv.cli.map_changes import changes_json, describe_move, describe_split
 from shardkv.cli.output import defer_json, print_line, print_table
@@ -29,7 +28,6 @@ dry_run_option = click.option(
 async def preview_change(
     session: Session,
     request: pb.AdminRequest | None,
-    leaving: Collection[Gid],
     timeout: float,
     output: str,
     may_repeat: bool,
@@ -43,10 +41,8 @@ async def preview_change(
         warn(f"the real command would warn: {text}")  # Such a text may say that something is done.
 
     preview = Preview(session, warn)
-    await submit_change(session, request, timeout, predict_warning, may_repeat, send=preview.plan_request)
     with ProgressLine(output) as progress:
-        may_split = request is not None and not leaving
-        await preview.complete(may_split, timeout, progress.show)
+        await preview.run(request, timeout, may_repeat, predict_warning, progress.show)
     if output == "json":
         defer_json(_as_json(preview))
     else:

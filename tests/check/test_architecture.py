@@ -192,7 +192,7 @@ def test_a_planted_import_cycle_is_detected() -> None:
 
 
 def test_exactly_the_generated_files_of_the_client_say_that_they_are() -> None:
-    marked = {name for name in FILES if name.startswith("client/") and "GENERATED from" in FILES[name].text}
+    marked = {name for name in FILES if "by `scripts/unasync.py`: edit that file" in FILES[name].text}
     assert marked == set(unasync.MADE.values())
 
 

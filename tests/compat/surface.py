@@ -67,7 +67,10 @@ admin quota set --prefix q --operations 9|admin quota list --timeout 10|admin pi
 certs pki|up --detach
 """
 # Programs get these objects from a clerk, so the constructors are not promised.
-MADE_BY_CLERKS = re.compile(r"(Async)?(Atomic|Batch|Lock|Namespace\w*|Snapshot|Transaction|Watch)|Codec|Synced")
+MADE_BY_CLERKS = re.compile(
+    r"(Async)?(Atomic|Batch|Lock|Namespace\w*|Snapshot|Transaction|Watch)|Codec|Synced"
+    r"|ClusterStatus|MapChange\w*|Shard(Info|Map|Move)"
+)
 # Clerk methods whose results are also listed under the method's name, with their protocol methods.
 FACTORIES = ("transaction", "atomic", "batch", "lock", "semaphore", "register", "watch", "mirror")
 PROTOCOL_METHOD = re.compile(r"__(a?(enter|exit|iter|next)|(get|set|del)item|contains|await|len)__")

@@ -34,6 +34,7 @@ def test_nothing_that_a_cluster_shows_was_removed() -> None:
 
 def test_the_package_client_of_a_checkout_has_the_same_names() -> None:
     names = [name for name in shardkv.__all__ if not name.startswith("_")]
+    names = [name for name in names if name not in shardkv._ADMIN_MODULES]
     assert [name for name in names if getattr(client, name, None) is not getattr(shardkv, name)] == []
 
 

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.versions
 
 PUBLIC_CLASSES = [each for name in shardkv.__all__ if inspect.isclass(each := getattr(shardkv, name))]
 WITHOUT_CALLS = {shardkv.Codec, shardkv.Tls, shardkv.TypedJson, shardkv.UndoOutcome}
+WITHOUT_CALLS |= {shardkv.ShardAdmin, shardkv.AsyncShardAdmin, shardkv.ShardMap}  # Only clerks are traced.
 
 
 def public_methods(cls):
