@@ -18,7 +18,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 from shardkv.client._async.opening import Opening
 from shardkv.client.change_history.pager import PastChange
 from shardkv.client.coordination.leases import DEFAULT_TTL
-from shardkv.client.coordination.locks import LockBase
+from shardkv.client.coordination.locks import AsyncLock, Holder, LockBase
 from shardkv.client.entries import Entry
 from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
@@ -136,6 +136,31 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
             max_duration=max_duration,
             codec=self._translator.codec,
         )
+
+    # ---- Locks
+
+    def lock(
+        self, name: Key, *, ttl: Ttl = DEFAULT_TTL, wait: float | None = None, text: Key = ""
+    ) -> AsyncLock:
+        """Return a lock inside this namespace. See the clerk's `lock`. The codec does not apply to `text`."""
+        return self._clerk.lock(self.full_key(name), ttl=ttl, wait=wait, text=text)
+
+    def semaphore(
+        self, name: Key, slots: int, *, ttl: Ttl = DEFAULT_TTL, wait: float | None = None, text: Key = ""
+    ) -> AsyncLock:
+        """Return a semaphore inside this namespace. See the clerk's `semaphore`."""
+        return self._clerk.semaphore(self.full_key(name), slots, ttl=ttl, wait=wait, text=text)
+
+    def register(self, name: Key, text: Key, *, ttl: Ttl = DEFAULT_TTL) -> AsyncLock:
+        """Return a registration inside this namespace. See the clerk's `register`.
+
+        `text` is stored without the codec. So list registrations in a namespace with TEXT or BYTES.
+        """
+        return self._clerk.register(self.full_key(name), text, ttl=ttl)
+
+    async def holder(self, name: Key, *, timeout: float | None = None) -> Holder | None:
+        """Return the holder of a lock in this namespace, or None if it is free. See the clerk's `holder`."""
+        return await self._clerk.holder(self.full_key(name), timeout=timeout)
 
     # ---- Transactions, batches and snapshots
 

@@ -17,6 +17,7 @@ from shardkv import (
     DecodeError,
     Entry,
     KeyTooLarge,
+    LockTimeout,
     PartlyDeleted,
     Reset,
     ShardClerk,
@@ -382,3 +383,25 @@ async def test_a_listing_continues_after_a_key_of_the_maximum_size(world: World)
     assert [key async for key in clerk.scan(after=keys[0], keys_only=True)] == keys[1:]
     assert [key async for key, _ in clerk.scan(after=keys[1], reverse=True)] == keys[:1]
     assert [key async for key, _ in clerk.scan_entries(after=keys[0], limit=1)] == keys[1:]
+
+
+@in_world(shards=1)
+async def test_locks_and_registrations_stay_inside_their_namespace(world: World) -> None:
+    clerk = world.clerk()
+    ours, theirs = clerk.namespace("a/", codec=JSON), clerk.namespace("b/")
+    rival = world.clerk().namespace("a/")
+    async with ours.lock("job", ttl=100, text="me") as lock, theirs.lock("job", wait=0):
+        holder = await ours.holder("job")
+        assert holder == await clerk.holder("a/job") and holder.fence == lock.fence
+        assert holder != await theirs.holder("job") and await clerk.ttl("a/job") > 50
+        with pytest.raises(LockTimeout):
+            await rival.lock("job", wait=0).acquire()
+        assert await ours.atomic().require(lock).put("done", True).commit()
+    assert await ours.holder("job") is None
+    async with ours.semaphore("pool", 1, ttl=100), ours.register("api", "h:80", ttl=100):
+        assert await ours.holder("pool/0") and await clerk.get("a/api") == b"h:80"
+        assert min(await clerk.ttl("a/pool/0"), await clerk.ttl("a/api")) > 50
+        with pytest.raises(LockTimeout):
+            await rival.semaphore("pool", 1, wait=0).acquire()
+    with pytest.raises(KeyTooLarge):
+        ours.lock("")
