@@ -1,10 +1,11 @@
-"""Runs a join, leave or rebalance on a copy of the map, to show what it would do. Nothing enters the log."""
+"""Runs a change of the map on a copy of it, to show what it would do. Nothing enters the log."""
 
 from __future__ import annotations
 
 import copy
 from dataclasses import replace
 
+from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.shard_map import Change
@@ -28,6 +29,8 @@ class Draft(Redistributor):
 
     def execute(self, request: pb.AdminRequest) -> bytes:
         """Take the place of a proposal, and return its reply. Raises AdminRejection."""
+        if request.merge.right:
+            planner.check_neighbours(self.machine.config, request.merge.shard, request.merge.right)
         if change := self.machine.plan_change(request):
             self._apply(change)
             self.machine.nodes.record_leave(change.left, len(self.machine.config.groups), request.leave.force)

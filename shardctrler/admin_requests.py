@@ -209,7 +209,7 @@ class AdminRequests:
         return _with_warnings(reply, warning, leave_note)
 
     async def preview(self, request: pb.AdminRequest) -> pb.PreviewReply:
-        """Check and plan a join, leave or rebalance like `execute`, but only on a draft. Raises RaftError."""
+        """Check and plan a change of the map like `execute`, but only on a draft. Raises RaftError."""
         await self._replica.read_barrier()
         self._replica.check_leader()
         request.ClearField("placement")
@@ -226,7 +226,8 @@ class AdminRequests:
             preview.reply.ParseFromString(rejection_reply(rejected.kind, str(rejected)))
             return preview
         leave_note = self._nodes.leave_note(settings_before, draft.machine.nodes.settings)
-        preview.reply.ParseFromString(_with_warnings(reply, warning, leave_note))
+        delay = await self._gate.predict_wait(request)
+        preview.reply.ParseFromString(_with_warnings(reply, warning, leave_note, delay))
         for change in draft.changes:
             preview.changes.append(await run_in_steps(encode_change(change)))
         return preview

@@ -383,7 +383,7 @@ class ControllerClient:
         return reply.num, reply.message
 
     async def preview(self, request: pb.AdminRequest, timeout: float) -> pb.PreviewReply:
-        """What a join, leave or rebalance would do. This changes nothing.
+        """What a change of the map would do. This changes nothing.
 
         Raises AccessDenied, ControllerUnavailable.
         """

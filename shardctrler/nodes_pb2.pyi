@@ -517,20 +517,22 @@ class OldMachine(_message.Message):
     def __init__(self, address: _Optional[str] = ..., state: _Optional[_Union[OldMachine.State, str]] = ...) -> None: ...
 
 class NodeAdminRequest(_message.Message):
-    __slots__ = ("decommission", "cancel", "can_stop", "pause", "groups", "user")
+    __slots__ = ("decommission", "cancel", "can_stop", "pause", "groups", "can_decommission", "user")
     DECOMMISSION_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     CAN_STOP_FIELD_NUMBER: _ClassVar[int]
     PAUSE_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
+    CAN_DECOMMISSION_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     decommission: str
     cancel: str
     can_stop: str
     pause: bool
     groups: int
+    can_decommission: str
     user: str
-    def __init__(self, decommission: _Optional[str] = ..., cancel: _Optional[str] = ..., can_stop: _Optional[str] = ..., pause: bool = ..., groups: _Optional[int] = ..., user: _Optional[str] = ...) -> None: ...
+    def __init__(self, decommission: _Optional[str] = ..., cancel: _Optional[str] = ..., can_stop: _Optional[str] = ..., pause: bool = ..., groups: _Optional[int] = ..., can_decommission: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
 
 class NodeAdminReply(_message.Message):
     __slots__ = ("refusal", "message", "node")

@@ -72,6 +72,13 @@ class SplitMergeGate:
         finally:
             self._proposals_in_flight -= 1
 
+    async def predict_wait(self, request: pb.AdminRequest) -> str:
+        """For a dry run, say why `propose` would hold back this request now. Empty if it would not."""
+        operation, config = request.WhichOneof("op"), self._machine.config
+        shards = _affected_shards(config, request) if operation in ("split", "merge") else []
+        reason = await self._blocking_reason(config, shards) if shards else ""
+        return reason and f"the {operation} must wait, because {reason}"
+
     async def _wait_until_safe(self, request: pb.AdminRequest, timeout: float) -> None:
         loop = asyncio.get_running_loop()
         deadline, delay = loop.time() + timeout, BACKOFF_SECONDS[0]

@@ -20,7 +20,7 @@ async def node_admin(controller: ControllerClient, request: pb.NodeAdminRequest,
     One attempt gets the whole timeout, because the controllers may first have to query the node's groups. A new
     leader first waits for silent nodes, as when the last one has died with its machine. That time is added.
     """
-    is_change = not request.HasField("can_stop")
+    is_change = request.WhichOneof("op") not in ("can_stop", "can_decommission")
     try:
         body = await controller.call("ctl.node_admin", request, timeout, timeout, is_change=is_change)
     except ControllerUnavailable as error:

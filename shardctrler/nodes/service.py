@@ -285,7 +285,8 @@ class NodeService:
         reply.node = choose_node(listed, name, is_cancel=operation == "cancel").node.id
         if operation == "cancel":
             return self._plan_cancellation(reply.node)
-        return await self._plan_decommission(reply.node)
+        change = await self._plan_decommission(reply.node)
+        return None if operation == "can_decommission" else change
 
     async def _plan_decommission(self, id: int) -> pb.NodeChange | None:
         reports = await self._poll_groups_of([id])

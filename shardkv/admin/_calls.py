@@ -81,7 +81,7 @@ class ChangeCall:
     wait: bool
     wait_timeout: float | None
     if_needed: bool
-    dry_run: bool = False
+    dry_run: bool
 
     def __post_init__(self) -> None:
         self._wait_seconds = WAIT_SECONDS if self.wait_timeout is None else check_seconds(self.wait_timeout)

@@ -1,4 +1,4 @@
-"""Finds out what `admin join`, `leave` or `rebalance` would do, without changing anything.
+"""Finds out what a change of the shard map would do, without changing anything.
 
 The controllers plan the request itself (`shardctrler/_draft.py`). If a group would get no shard, the splits
 are then chosen as by the real command (`spread.py`), on a copy of the map.
@@ -118,6 +118,9 @@ class Preview:
         if split := change.split:
             lower, upper = self.sizes_after[split.shard].halves(share_below)
             self.sizes_after |= {split.shard: lower, split.new_shard: upper}
+        if merge := change.merge:
+            parts = [self.sizes_after[merge.shard], self.sizes_after.pop(merge.right)]
+            self.sizes_after[merge.shard] = Size.total(parts)
         self.move_sizes |= {(change.num, move.shard): self.sizes_after[move.shard] for move in change.moves}
 
     async def _spread(self, served: Collection[ShardId], timeout: float, show: Show) -> None:

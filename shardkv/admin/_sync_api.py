@@ -97,10 +97,11 @@ class ShardAdmin(AdminDriver):
         wait: bool = False,
         wait_timeout: float | None = None,
         if_needed: bool = False,
+        dry_run: bool = False,
     ) -> MapChange:
         """Move a shard to a group, and pin it there."""
         request = pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid))
-        return self._run(ChangeCall(request, wait, wait_timeout, if_needed))
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
 
     def split(
         self,
@@ -111,6 +112,7 @@ class ShardAdmin(AdminDriver):
         wait: bool = False,
         wait_timeout: float | None = None,
         if_needed: bool = False,
+        dry_run: bool = False,
     ) -> MapChange:
         """Split a shard in two. The new shard begins at `key`.
 
@@ -118,7 +120,7 @@ class ShardAdmin(AdminDriver):
         timeout, and is then refused. `force` splits it at once, and its keys are unavailable until it arrives.
         """
         request = pb.AdminRequest(split=pb.SplitShard(shard=shard, key=to_bytes(key), force=force))
-        return self._run(ChangeCall(request, wait, wait_timeout, if_needed))
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
 
     def merge(
         self,
@@ -129,6 +131,7 @@ class ShardAdmin(AdminDriver):
         wait: bool = False,
         wait_timeout: float | None = None,
         if_needed: bool = False,
+        dry_run: bool = False,
     ) -> MapChange:
         """Merge a shard with its right neighbour `right`, and pin it. Both must belong to the same group.
 
@@ -137,7 +140,7 @@ class ShardAdmin(AdminDriver):
         if not right:  # The controllers would take any neighbour, so a repeated call would merge two.
             raise ValueError(f"right must be the number of a shard, not {right!r}")
         request = pb.AdminRequest(merge=pb.MergeShard(shard=shard, right=right, force=force))
-        return self._run(ChangeCall(request, wait, wait_timeout, if_needed))
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
 
     def rebalance(
         self, *, wait: bool = False, wait_timeout: float | None = None, dry_run: bool = False

@@ -95,10 +95,11 @@ class AsyncShardAdmin(AsyncAdminDriver):
         wait: bool = False,
         wait_timeout: float | None = None,
         if_needed: bool = False,
+        dry_run: bool = False,
     ) -> MapChange:
         """Move a shard to a group, and pin it there."""
         request = pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid))
-        return await self._run(ChangeCall(request, wait, wait_timeout, if_needed))
+        return await self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
 
     async def split(
         self,
@@ -109,6 +110,7 @@ class AsyncShardAdmin(AsyncAdminDriver):
         wait: bool = False,
         wait_timeout: float | None = None,
         if_needed: bool = False,
+        dry_run: bool = False,
     ) -> MapChange:
         """Split a shard in two. The new shard begins at `key`.
 
@@ -116,7 +118,7 @@ class AsyncShardAdmin(AsyncAdminDriver):
         timeout, and is then refused. `force` splits it at once, and its keys are unavailable until it arrives.
         """
         request = pb.AdminRequest(split=pb.SplitShard(shard=shard, key=to_bytes(key), force=force))
-        return await self._run(ChangeCall(request, wait, wait_timeout, if_needed))
+        return await self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
 
     async def merge(
         self,
@@ -127,6 +129,7 @@ class AsyncShardAdmin(AsyncAdminDriver):
         wait: bool = False,
         wait_timeout: float | None = None,
         if_needed: bool = False,
+        dry_run: bool = False,
     ) -> MapChange:
         """Merge a shard with its right neighbour `right`, and pin it. Both must belong to the same group.
 
@@ -135,7 +138,7 @@ class AsyncShardAdmin(AsyncAdminDriver):
         if not right:  # The controllers would take any neighbour, so a repeated call would merge two.
             raise ValueError(f"right must be the number of a shard, not {right!r}")
         request = pb.AdminRequest(merge=pb.MergeShard(shard=shard, right=right, force=force))
-        return await self._run(ChangeCall(request, wait, wait_timeout, if_needed))
+        return await self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
 
     async def rebalance(
         self, *, wait: bool = False, wait_timeout: float | None = None, dry_run: bool = False

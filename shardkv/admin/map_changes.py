@@ -42,6 +42,10 @@ async def submit_change(
             raise
         if not may_repeat:
             raise await _explain_repetition(session, request, rejection, timeout) from None
+        # The balancer may have put the shard there, and could take it away again. A dry run pins nothing.
+        if request.HasField("move") and send is None:
+            pin = pb.Pin(shard=request.move.shard, pinned=True)
+            await session.controller.admin(pb.AdminRequest(pin=pin), timeout)
         num = await _accept_repetition(session, request, timeout, on_warning)
         return num, num
     if warning:
@@ -107,9 +111,6 @@ async def _accept_repetition(
     session: Session, request: pb.AdminRequest, timeout: float, on_warning: Callable[[str], None]
 ) -> int:
     """Report that the map stays as it is, and return its number."""
-    if request.HasField("move"):  # The balancer may have put the shard there, and could take it away again.
-        pin = pb.Pin(shard=request.move.shard, pinned=True)
-        await session.controller.admin(pb.AdminRequest(pin=pin), timeout)
     still_needed = await describe_still_needed(session, request.leave.gids, timeout)
     on_warning(still_needed or "the map has this change already")
     return (await session.controller.query_groups(timeout)).num

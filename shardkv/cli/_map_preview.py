@@ -1,4 +1,4 @@
-"""The option `--dry-run` of `admin join`, `leave` and `rebalance`."""
+"""The option `--dry-run` of the commands that change the shard map."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import click
 
 from shardkv.admin._preview import Preview, Size
 from shardkv.admin.session import Session
-from shardkv.cli.map_changes import changes_json, describe_move, describe_split
+from shardkv.cli.map_changes import changes_json, describe_move, describe_split, merges_json
 from shardkv.cli.output import defer_json, print_line, print_table
 from shardkv.cli.progress import ProgressLine
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -19,7 +19,7 @@ from shardkv.wire.util.text import format_size
 dry_run_option = click.option(
     "--dry-run",
     is_flag=True,
-    help="Change nothing. Print the moves and splits, their sizes and each group's data afterwards, with the "
+    help="Change nothing. Print the changes, the moves' sizes and each group's data afterwards, with the "
     "refusal or the warnings that the command would give. The plan can differ once the data or the load has "
     "changed. The JSON also has dry_run and groups, and each move has bytes and partial.",
 )
@@ -53,6 +53,8 @@ def _print_plan(preview: Preview) -> None:
     for change in preview.changes:
         if change.split is not None:
             print_line(describe_split(change.split))
+        if change.merge is not None:
+            print_line(f"shard {change.merge.right} becomes a part of shard {change.merge.shard}")
         for move in change.moves:
             size = preview.move_sizes[change.num, move.shard]
             print_line(f"{describe_move(move)}: {_describe_size(size)}")
@@ -100,4 +102,4 @@ def _as_json(preview: Preview) -> dict[str, object]:
         for gid, (before, after) in _by_group(preview).items()
     }
     summary = {"ok": True, "dry_run": True, "num": preview.before.num, "changed": False}
-    return summary | changes | {"merges": [], "groups": groups}
+    return summary | changes | {"merges": merges_json(preview.changes), "groups": groups}

@@ -1,4 +1,4 @@
-"""`--dry-run` prints what `admin join`, `leave` and `rebalance` then do, and changes nothing."""
+"""`--dry-run` prints what a change of the map or a decommission then does, and changes nothing."""
 
 import asyncio
 import json
@@ -48,7 +48,7 @@ async def dry_run(world, *words):
     machine = (await world.leader(0)).controller.machine
 
     def state():
-        return machine.config.copy(), len(machine.history), machine.nodes.settings
+        return machine.config.copy(), len(machine.history), machine.nodes.settings, set(machine.auto.pinned)
 
     before = state()
     result = await Console(world).type(*words, "--dry-run")
@@ -68,7 +68,7 @@ async def assert_predicted(world, *words):
     real = await Console(world).type(*words, "-o", "json")
     plan, done = json.loads(planned.stdout), json.loads(real.stdout)
     assert plan["dry_run"] and plan["ok"] and not plan["changed"]
-    assert plan["splits"] == done["splits"]
+    assert (plan["splits"], plan["merges"]) == (done["splits"], done["merges"])
     assert [{field: move[field] for field in done["moves"][0]} for move in plan["moves"]] == done["moves"]
     assert warnings_of(planned) == warnings_of(real)
     await world.settle()
@@ -294,5 +294,52 @@ async def test_an_older_controller_refuses_a_dry_run(world):
 
 @in_world(groups=(1, 2), shards=2, **small)
 async def test_no_other_request_can_be_previewed(world):
-    with pytest.raises(BadQuery, match="only a join, a leave or a rebalance"):
+    with pytest.raises(BadQuery, match="can be previewed"):
         await world.controller.preview(pb.AdminRequest(initialize={}), 5)
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_a_move_a_split_and_a_merge_are_predicted(world):
+    use_preflight(world)
+    await fill(world, a=10, z=5)
+    shard = (await world.config()).lookup(b"a")
+    id, other = str(shard.id), str(3 - shard.gid)
+    await dry_run(world, "admin", "move", id, str(shard.gid), "--if-needed")  # The real command would pin it.
+    assert (await assert_predicted(world, "admin", "move", id, other))["moves"][0]["bytes"]
+    (split,) = (await assert_predicted(world, "admin", "split", id, "a/005"))["splits"]
+    right = str(split["new_shard"])
+    assert f"shard {right} becomes a part of shard {id}" in (await dry_run(world, "admin", "merge", id)).stdout
+    for words in (("move", id, "9"), ("move", id, other), ("split", "99", "k"), ("merge", id, id)):
+        planned, real = await dry_run(world, "admin", *words), await Console(world).type("admin", *words)
+        assert planned.exit_code == real.exit_code == 1 and planned.output == real.output
+    await asyncio.sleep(1)  # The group measures both parts.
+    assert (await assert_predicted(world, "admin", "merge", id, right))["merges"]
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_the_dry_run_of_a_split_says_that_it_must_wait_for_a_move(world):
+    shard = (await world.config()).lookup(b"z")
+    await world.crash(world.of(shard.gid)[0])
+    await world.move(shard.id, 3 - shard.gid)
+    words = "admin", "split", str(shard.id), "zz"
+    assert "the split must wait, because shard" in (await dry_run(world, *words)).stderr
+    assert "must wait" not in (await dry_run(world, *words, "--force")).stderr
+
+
+@with_nodes(slots=(2, 2, 2, 2))
+async def test_a_decommission_is_predicted(world):
+    async def states():
+        listed = json.loads((await Console(world).type("admin", "node", "list", "-o", "json")).stdout)
+        return [node["state"] for node in listed["nodes"]]
+
+    words, before = ("admin", "node", "decommission"), await states()
+    plan = json.loads((await dry_run(world, *words, "n1", "--wait", "-o", "json")).stdout)
+    assert plan["replicas"] and all(each["address"].startswith("n1:") for each in plan["replicas"])
+    assert (await dry_run(world, *words, "n1")).stdout.count("moves to another") == len(plan["replicas"])
+    assert_refused(await dry_run(world, *words, "n1", "--cancel"), 2, "either --dry-run or --cancel")
+    assert await states() == before
+    assert json.loads((await Console(world).type(*words, "n1", "-o", "json")).stdout)["id"] == plan["id"]
+    assert await states() != before
+    planned = await Console(world).type(*words, "n2", "--dry-run")  # The planner changes the state meanwhile.
+    real = await Console(world).type(*words, "n2")
+    assert planned.exit_code == real.exit_code == 1 and planned.output == real.output

@@ -49,11 +49,14 @@ def test_every_change_keeps_the_keys(cluster):
         assert admin.join(2, before.groups[2], wait=True).moves
 
         shard = admin.query().shard_for("orders/")
-        admin.move(shard.id, 3 - shard.gid, wait=True)
+        assert admin.move(shard.id, 3 - shard.gid, dry_run=True).moves[0].size is not None
+        assert admin.move(shard.id, 3 - shard.gid, wait=True).changed
+        assert admin.split(shard.id, "orders/", dry_run=True).new_shards
         (right,) = admin.split(shard.id, "orders/", wait=True).new_shards
         assert admin.query().shard_for(b"orders/").id == right
         assert admin.query().shard_for("orders").id == shard.id
-        admin.merge(shard.id, right, wait=True)
+        admin.merge(shard.id, right, dry_run=True)
+        assert admin.merge(shard.id, right, wait=True).changed
         assert not admin.merge(shard.id, right, if_needed=True).changed
         admin.unpin(shard.id)
         assert "pinned" not in cluster.run("admin", "auto")
