@@ -14,7 +14,6 @@ from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import FORMAT, FORMAT_WITH_VERSIONS
 from shardkv.backup.restoring.restore import Restore
 from shardkv.server.writes.admission import Admission
-from shardkv.state import commands
 from shardkv.state.values import HEADER, MARKER
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import FOR_READ, unpack_entry
@@ -49,10 +48,6 @@ async def send(world: World, kind: int, *operations: tuple[int, bytes, bytes]) -
     return frames.unpack_reply(await (group.write if kind == frames.WRITE else group.read)(frame))[1][0]
 
 
-async def raise_level(world: World) -> None:
-    await (await world.leader(1)).raft.propose(commands.raise_level(6))
-
-
 @pytest.mark.costly
 @mock.patch.object(asyncio, "to_thread", inline)
 @in_world(groups=(), controllers=1, shards=1)
@@ -70,7 +65,8 @@ async def test_only_a_backup_with_versions_has_the_new_format(world: World) -> N
 
     await clerk.put("a", "old")
     assert (await back_up()).format == FORMAT
-    await raise_level(world)
+    await world.crash_all()
+    await world.start_all()  # The group now rises to the floor.
     await clerk.put("b", imitation)
     manifest, pairs = await back_up(), [(b"a", b"old"), (b"b", imitation)]
     assert manifest.format == FORMAT_WITH_VERSIONS
