@@ -521,7 +521,20 @@ def middle_between(tables: Sequence[TableExtent], start: bytes, end: bytes) -> b
     """The table boundary with about half of the bytes of [start, end) below it, or None if there is none.
 
     There may be none because new tables have keys of the whole range, so each of them begins near its start.
+    Prorating such tables can also hide a good boundary, because keys are rarely spread evenly over all bytes.
+    So the other tables then decide alone, if they have at least a third of the data.
     """
+    middle = _middle_boundary(tables, start, end)
+    if middle is not None or not tables:
+        return middle
+    first, last = max(start, min(each.low for each in tables)), min(end, max(each.high for each in tables))
+    merged = [table for table in tables if table.low > first or table.high < last]
+    if 3 * size_between(merged, start, end) < size_between(tables, start, end):
+        return None
+    return _middle_boundary(merged, start, end)
+
+
+def _middle_boundary(tables: Sequence[TableExtent], start: bytes, end: bytes) -> bytes | None:
     boundaries = sorted({table.low for table in tables if start < table.low < end})
     if not boundaries:
         return None

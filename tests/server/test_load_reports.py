@@ -329,6 +329,15 @@ def test_tables_that_span_the_whole_range_give_no_middle() -> None:
     assert middle_between([*merged, *young[:1]], b"", b"{") in (b"i", b"m", b"q")
 
 
+def test_new_tables_do_not_hide_the_middle_of_hexadecimal_keys() -> None:
+    """The digits have 10 of the 16 values, but less than a fifth of the bytes from "0" to "f"."""
+    bounds = [(b"00", b"50"), (b"51", b"a6"), (b"a9", b"ff")]
+    merged = [TableExtent(low, high, 64 * MB) for low, high in bounds]
+    young = TableExtent(b"00", b"ff", 64 * MB)
+    assert middle_between([*merged, *[young] * 3], b"", b"{") in (b"51", b"a9")
+    assert middle_between([*merged, *[young] * 7], b"", b"{") is None
+
+
 def test_data_counts_as_soon_as_it_is_in_tables(tmp_path: Path) -> None:
     """A young table begins with the applied index and ends with a session entry, which must not hide its
     data.
