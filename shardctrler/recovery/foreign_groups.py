@@ -49,7 +49,7 @@ MAX_FOREIGN_GROUPS = 1000  # The maximum number of foreign groups that are remem
 INCOMPLETE_SURVEY = (RejectionCode.UNKNOWN_GROUP, RejectionCode.UNKNOWN_SHARD)
 # The rebuilt users skip this many versions. A replica that was not asked may have later ones of the lost
 # history, and would otherwise ignore the new history's changes up to its own version.
-USERS_VERSION_LEAP = 1_000_000
+SKIPPED_USERS_VERSIONS = 1_000_000
 ALL_MAJORITIES_LOST = (
     "! no group has kept its majority, so a change of access is lost if its command named all surviving "
     "replicas as unconfirmed: check `shardkv admin user list` and `shardkv admin revoke --list`"
@@ -284,7 +284,7 @@ class ForeignGroups:
             return b"", "no group has users"
         state = "on" if newest.enabled else "off"
         return (
-            replace(newest, version=newest.version + USERS_VERSION_LEAP).encode(),
+            replace(newest, version=newest.version + SKIPPED_USERS_VERSIONS).encode(),
             f"the groups have {plural(len(newest.users), 'user')}; access control is {state}",
         )
 

@@ -450,8 +450,8 @@ class LockQueues(Service):
         elif queue.ordinary_key is not None:
             for waiter in queue.line:
                 waiter.wake()
-        elif queue.tokens and (taker := queue.turns.get(queue.keys[0])) and taker.is_provisional:
-            self._drop(queue, taker)
+        elif queue.tokens and (first := queue.turns.get(queue.keys[0])) and first.is_provisional:
+            self._drop(queue, first)
         else:
             self._give_turns(queue)
 
