@@ -16,11 +16,21 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from typing import TypeVar
 
-from shardkv._verify.judge import Call, Kind, Register, RetiredSubjects, State, Subject, Violation, Write
+from shardkv._verify.judge import (
+    Call,
+    Counter,
+    Kind,
+    Register,
+    RetiredSubjects,
+    State,
+    Subject,
+    Violation,
+    Write,
+)
 from shardkv._verify.report import Report
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.client.internal import ClerkInternals
@@ -37,6 +47,7 @@ RETRY_SECONDS = (0.05, 1.0)  # The bounds of the backoff between the starts of t
 BURST_SECONDS = 0.1  # The load catches up with this much of its rate after a delay.
 ROUND_CALLS = 4  # A typical round makes this many calls. An owner's first turn counts as such a round.
 RACING_SHARE = 0.25  # An atomic read runs beside this share of the transfers.
+MAX_DEBT_SECONDS = 1.0  # Calls without a turn count toward the rate, unless they delay the next turn by more.
 CONCURRENT_DELETES = 16
 
 
@@ -63,6 +74,11 @@ class Pacer:
                 async with asyncio.timeout(self._bucket.wait(now())):
                     await self._released.wait()
 
+    def charge(self, calls: int) -> None:
+        """Count calls that had no turn."""
+        if self._bucket.wait(now()) < MAX_DEBT_SECONDS:
+            self._bucket.take(calls, now())
+
     def release(self) -> None:
         """Let no owner wait any longer."""
         self._released.set()
@@ -78,6 +94,8 @@ class Environment:
     pacer: Pacer
     report: Report
     config: Config  # The newest shard map that the run has seen.
+    acknowledged: set[str] = field(default_factory=set)  # Each `Owner.kind_of_write` that has succeeded.
+    probes: set[Owner] = field(default_factory=set)  # See `Owner._choose_probe`.
 
 
 class Owner:
@@ -112,19 +130,27 @@ class Owner:
         locate = ClerkInternals(self._shared.clerks[self._writer]).clerk_core.locate
         return [locate(prefix)[1] or self._shared.config.lookup(prefix).gid for prefix in self.prefixes]
 
+    def kind_of_write(self) -> str:
+        """Each kind takes another path through the servers. That of a transfer changes if a shard moves."""
+        if len(self.prefixes) == 1:
+            return "increment" if self._kind is Counter else "put"
+        return "transfer within a group" if len(set(self.groups())) == 1 else "transfer across groups"
+
     async def run(self, starts_at_once: bool) -> None:
         """Make rounds until `is_ending`, then read and delete all keys. This never gives up: cancel it."""
         if starts_at_once:
             await self._attempt(self._round)
         while not self.is_ending:
-            # A round that has timed out is repeated without a turn, so that the end of an outage is noticed at
-            # any rate. Rejections, as by a group with a full disk, come at once, and must keep to the rate.
-            if not isinstance(self.last_error, DeadlineExceeded | Unavailable):
+            # A probe, and an owner that has timed out, need no turn. So an outage's end is noticed at any rate.
+            if self in self._shared.probes:
+                self._shared.pacer.charge(self._calls)
+            elif not self._has_timed_out():
                 await self._shared.pacer.wait_for_turn(self._calls or ROUND_CALLS)
             if not self.is_ending:
                 await self._attempt(self._round)
         while self.may_have_keys:
             await self._attempt(self._finish)
+        self._shared.probes.discard(self)
 
     async def _attempt(self, work: Callable[[], Awaitable[None]]) -> None:
         """A failed call proves nothing, and ends the attempt."""
@@ -134,8 +160,28 @@ class Owner:
             self.last_error, self._failures = None, 0
         except ShardKVError as error:
             self.first_error, self.last_error = self.first_error or error, error
+        self._choose_probe()
+        if self.last_error is not None:
             await asyncio.sleep(began + delay_after(self._failures, RETRY_SECONDS) - now())
             self._failures += 1
+
+    def _has_timed_out(self) -> bool:
+        return isinstance(self.last_error, DeadlineExceeded | Unavailable)
+
+    def _choose_probe(self) -> None:
+        """Of the owners that a group rejects, as with a full disk, only one measures the outage: its *probe*.
+
+        Rejections come at once, so the others must keep to the rate. Their wait for a turn is no outage.
+        """
+        probes = self._shared.probes
+        probes.discard(self)
+        if self._has_timed_out():
+            return
+        is_candidate = self.last_error is not None and len(self.prefixes) == 1
+        if is_candidate and all(probe.groups() != self.groups() for probe in probes):
+            probes.add(self)
+        else:
+            self._waiting_since.clear()
 
     # ---- The steps
 
@@ -235,6 +281,7 @@ class Owner:
         )
         subject.acknowledge(call)
         self.has_acknowledged_write = True
+        self._shared.acknowledged.add(self.kind_of_write())
         if subject.is_deleted:
             self._retired.record_delete(subject.keys[0], call)
         try:

@@ -47,6 +47,7 @@ class Report:
         self.counts = Counts()
         self.violations = Counter[str]()  # By their kind.
         self.longest_outages: dict[Gid, float] = {}  # In seconds, for each group that has had keys of the run.
+        self.groups: set[Gid] = set()  # Those of the newest shard map.
         self.checked_shards = 0
         self.left_out: dict[ShardId, str] = {}  # The shards that have no keys of the run, each with the reason.
         self.obstacles: list[str] = []  # Why not everything was checked.
@@ -139,6 +140,8 @@ class Report:
             outage = f"longest outage {seconds:.1f} s" if seconds else "no outage"
             ending = ", and it has not recovered" if gid in self._outages_since else ""
             yield f"{name_group(gid)}: {outage}{ending}"
+        for gid in sorted(self.groups - self.longest_outages.keys()):
+            yield f"{name_group(gid)}: left out, because it has had no keys of this run"
         if self.verdict == "violated":
             yield from (f"not checked: {obstacle}" for obstacle in self.obstacles)
             kinds = ", ".join(f"{kind} ({count:,})" for kind, count in self.violations.most_common())

@@ -31,6 +31,7 @@ TEAM_REGISTER_OWNERS, TEAM_RATE, MAX_TEAMS = 4, 100, 32
 # An owner has up to this many registers, or fewer if the run would have more than the total, but at least two.
 OWNER_REGISTERS, TOTAL_REGISTERS = 16, 16_384
 PARTNER_CANDIDATES = 32  # The other site of a transfer is the best of this many random ones.
+TOO_NARROW = "too narrow for the run's keys"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,8 +65,10 @@ class Verification:
         self._site_count = 0
         self._tasks: dict[Owner, asyncio.Task[None]] = {}  # The owners that have not finished.
 
-    def stop(self) -> None:
-        """End the load early. The final reads and the verdict follow as usual."""
+    def stop(self, accident: str = "") -> None:
+        """End the load, and go on to the final reads. An `accident` that cuts it short prevents a pass."""
+        if accident and not self._is_stopped:
+            self.report.obstacles.append(accident)
         self._is_stopped = True
 
     def abandon(self) -> None:
@@ -82,6 +85,7 @@ class Verification:
         following = asyncio.create_task(self._follow_map(controller))
         try:
             await self._run_load()
+            self.stop()
             if not following.cancel():
                 following.result()  # Only a bug can have ended it.
             await self._finish()
@@ -89,7 +93,7 @@ class Verification:
             await cancel_and_wait(following, *self._tasks.values())
         self.report.obstacles += [*self._explain_unwritten(), *self._explain_unfinished()]
         if not self.report.obstacles:
-            self.report.obstacles += self._explain_failed_transfers()
+            self.report.obstacles += [*self._explain_missing_kinds(), *self._explain_missing_groups()]
         self.report.may_have_left_keys = any(owner.may_have_keys for owner in self._tasks)
         return self.report
 
@@ -170,11 +174,15 @@ class Verification:
             elif shard.gid:
                 self.report.longest_outages.setdefault(shard.gid, 0.0)
         self._sites = {shard: sites for shard, sites in by_shard.items() if sites}
+        self.report.groups = set(config.groups)
         self.report.update_coverage(len(config.in_order) - len(left_out), left_out)
         all_sites = [site for sites in self._sites.values() for site in sites]
+        reached: set[Gid] = set()
         for site in all_sites:
             if not site.owners:
-                self._start_owners(site, all_sites)
+                gid = config.lookup(site.prefix).gid
+                self._start_owners(site, all_sites, is_first_in_group=gid not in reached)
+                reached.add(gid)
 
     def _cover_shard(self, shard: Shard, sites: list[_Site]) -> str:
         """Update the shard's list of sites. Return why the shard is left out, or "" if it is not."""
@@ -189,12 +197,12 @@ class Verification:
         if not any(fits(site.prefix, *bounds) for site in sites):
             prefix = place_site(*bounds, self._plan.name, self._site_count + 1)
             if prefix is None:
-                return "too narrow for the run's keys"
+                return TOO_NARROW
             self._site_count += 1
             sites.append(_Site(self._site_count, prefix))
         return ""
 
-    def _start_owners(self, site: _Site, all_sites: list[_Site]) -> None:
+    def _start_owners(self, site: _Site, all_sites: list[_Site], is_first_in_group: bool) -> None:
         shared, site_count = self._shared, len(all_sites)
         teams = min(ceil(self._plan.rate / (TEAM_RATE * site_count)), MAX_TEAMS)
         fair_share = TOTAL_REGISTERS // (site_count * teams * TEAM_REGISTER_OWNERS)
@@ -210,9 +218,12 @@ class Verification:
                 site.owners.append(
                     Owner(shared, Accounts, (site.prefix + b"a" + label, payee.prefix + b"b" + label))
                 )
+        # So that even a short, slow run checks everything, a put in each shard does not wait for its turn, nor
+        # does a write of each other kind in each group.
+        first_of_kind = {owner.kind_of_write(): owner for owner in reversed(site.owners)}
+        at_once = list(first_of_kind.values()) if is_first_in_group else site.owners[:1]
         for owner in site.owners:
-            # One write does not wait for its turn, so that even a short, slow run checks every shard.
-            self._tasks[owner] = asyncio.create_task(owner.run(starts_at_once=owner is site.owners[0]))
+            self._tasks[owner] = asyncio.create_task(owner.run(starts_at_once=owner in at_once))
 
     def _choose_partner(self, site: _Site, all_sites: list[_Site]) -> _Site:
         """Prefer a site in another group, and then any other site, which a move may take to another group."""
@@ -236,15 +247,20 @@ class Verification:
             place = f" in {name_shards(unwritten)}" if self.report.counts.writes else ""
             yield f"no write was acknowledged{place}{_quote_error(owners[unwritten[0]])}"
 
-    def _explain_failed_transfers(self) -> Iterator[str]:
-        """Transfers that have all failed were not checked. One that never had its turn does not count."""
-        owners = [owner for sites in self._sites.values() for site in sites for owner in site.owners]
-        transferring = [owner for owner in owners if len(owner.prefixes) == 2]
-        for group_count, place in (1, "within a group"), (2, "across groups"):
-            alike = [owner for owner in transferring if len(set(owner.groups())) == group_count]
-            errors = [owner.first_error for owner in alike if owner.first_error is not None]
-            if errors and not any(owner.has_acknowledged_write for owner in alike):
-                yield f"no transfer {place} was acknowledged ({errors[0]})"
+    def _explain_missing_kinds(self) -> Iterator[str]:
+        by_kind = defaultdict[str, list[Owner]](list)
+        for owner in (owner for sites in self._sites.values() for site in sites for owner in site.owners):
+            by_kind[owner.kind_of_write()].append(owner)
+        for kind in sorted(by_kind.keys() - self._shared.acknowledged):
+            errors = [owner.first_error for owner in by_kind[kind] if owner.first_error is not None]
+            yield f"no {kind} was acknowledged ({errors[0] if errors else 'give more --seconds or --rate'})"
+
+    def _explain_missing_groups(self) -> Iterator[str]:
+        """The user has excluded the shards outside the prefix, but not those that are too narrow."""
+        shards, report = self._shared.config.in_order, self.report
+        gids = {shard.gid for shard in shards if report.left_out.get(shard.id) == TOO_NARROW}
+        for gid in sorted(gids - report.longest_outages.keys()):
+            yield f"the shards of {name_group(gid)} are {TOO_NARROW} (move a wider one there)"
 
     def _explain_unfinished(self) -> Iterator[str]:
         unfinished = [owner for owner in self._tasks if owner.may_have_keys]

@@ -75,24 +75,30 @@ def test_a_violation_exits_with_1(live, clerk):
     assert "lost write" in {violation["kind"] for violation in document["violations"]}
 
 
-def test_a_closed_output_does_not_prevent_the_cleaning(live, clerk):
+def test_a_closed_output_prevents_the_verdict_but_not_the_cleaning(live, clerk):
     with running(live, clerk) as process:
         process.stdout.close()
-        assert process.wait() == 0 and clerk.count() == 0
+        assert process.wait() == 3 and clerk.count() == 0
+        assert "ended early, because it could not write its output" in process.stderr.read()
 
 
-@pytest.mark.parametrize(
-    ("options", "status"), [([], 0), (["-o", "json"], 0), (["-o", "json", "--prefix", "p" * 4090], 3)]
-)
-def test_the_exit_status_shows_the_verdict_although_both_outputs_are_closed(live, clerk, options, status):
+@pytest.mark.parametrize("options", [[], ["-o", "json"]])
+def test_the_exit_status_shows_the_verdict_although_ctrl_c_has_ended_the_reader(live, clerk, options):
+    with running(live, clerk, *options) as process:
+        process.send_signal(signal.SIGINT)
+        process.stdout.close()
+        process.stderr.close()
+        assert process.wait() == 0
+
+
+@pytest.mark.parametrize("options", [[], ["-o", "json"]])
+def test_there_is_no_verdict_if_both_outputs_are_closed(live, clerk, options):
     reading, writing = os.pipe()
     os.close(reading)
     environment = os.environ | live.environment | {"PYTHONUNBUFFERED": ""}
     with open(writing, "wb") as pipe:
         command = [*SHARDKV, "verify", *options]
-        assert (
-            subprocess.run(command, env=environment, stdout=pipe, stderr=pipe, check=False).returncode == status
-        )
+        assert subprocess.run(command, env=environment, stdout=pipe, stderr=pipe, check=False).returncode == 3
 
 
 def test_clean_names_a_malformed_name_and_a_run_without_keys(live):

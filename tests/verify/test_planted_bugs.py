@@ -151,7 +151,7 @@ def test_keys_that_cannot_be_deleted_cause_no_flood_of_final_calls():
     async def scenario(world):
         report = await (await start(world, 0.1, clerk_class, rate=1.0))
         assert report.verdict == "violated" and report.may_have_left_keys
-        assert report.counts.deletes < 100, "it tries once a second, for at most 75 s"
+        assert report.counts.deletes < 4 * 100, "it tries each of 4 keys once a second, for at most 75 s"
 
     scenario()
 

@@ -45,6 +45,7 @@ async def test_a_prefix_confines_the_keys_and_transfers_can_be_left_out(world):
         {1: "outside the prefix"},
     )
     assert run.printed("checking 1 shard; left out: shard 1 (outside the prefix)")
+    assert "group 1: left out, because it has had no keys of this run" in report.summary()
 
 
 @small_world
@@ -53,10 +54,66 @@ async def test_a_prefix_without_room_gives_no_verdict_at_once(world):
     assert report.obstacles == ["no shard has room for the run's keys"] and report.seconds == 0
 
 
-@small_world
-async def test_even_a_short_and_slow_run_checks_every_shard(world):
+@in_world(replicas=1, controllers=1, shards=8)
+async def test_even_a_short_and_slow_run_checks_every_shard_and_every_kind_in_every_group(world):
     report = await (await start(world, 0.1, rate=1.0))
-    assert (report.verdict, report.counts.puts) == ("passed", 2)
+    counts = report.counts
+    assert (report.verdict, counts.puts, counts.increments, counts.transfers) == ("passed", 8, 2, 4)
+    assert counts.deletes and not [line for line in report.summary() if "left out" in line]
+
+
+@pytest.mark.costly
+@small_world
+async def test_a_group_whose_shards_are_too_narrow_gives_no_verdict(world):
+    await world.move(2, 1)
+    for key in b"a", b"a\0":
+        await world.settle()
+        await world.split((await world.config()).lookup(key).id, key)
+    await world.settle()
+    assert (await (await start(world, 0.1))).verdict == "passed", "group 2 has no shard"
+    await world.move((await world.config()).lookup(b"a").id, 2)
+    await world.settle()
+    assert (await (await start(world, 0.1))).obstacles == [
+        "the shards of group 2 are too narrow for the run's keys (move a wider one there)"
+    ]
+
+
+@pytest.mark.costly
+@small_world
+async def test_a_transfer_within_a_group_does_not_count_as_one_across_groups_after_a_move(world):
+    await world.move(2, 1)
+    await world.settle()
+    run = await start(world, 1000.0, rate=0.01)
+    await asyncio.sleep(1.0)
+    await world.move(2, 2)
+    await world.settle()
+    await asyncio.sleep(2.0)
+    run.verification.stop()
+    assert (await run).obstacles == [
+        "no transfer across groups was acknowledged (give more --seconds or --rate)"
+    ]
+
+
+@small_world
+async def test_increments_that_all_fail_give_no_verdict(world):
+    class RejectingClerk(AsyncShardClerk):
+        async def incr(self, *arguments):
+            raise Busy("planted")
+
+    assert (await (await start(world, 0.1, RejectingClerk))).obstacles == [
+        "no increment was acknowledged (planted)"
+    ]
+
+
+@small_world
+async def test_an_accident_prevents_the_verdict_only_if_it_cuts_the_load_short(world):
+    run = await start(world, 1000.0)
+    run.verification.stop("an accident")
+    assert (await run).obstacles == ["an accident"]
+    run = await start(world, 0.1)
+    await eventually(lambda: run.printed("the load has ended"))
+    run.verification.stop("an accident")
+    assert (await run).verdict == "passed"
 
 
 @pytest.mark.costly
@@ -163,6 +220,27 @@ async def test_a_group_that_only_serves_reads_has_an_outage_and_gives_no_verdict
     report = await (await start(world, 8.0))
     assert report.longest_outages[2] > 7 and not report.may_have_left_keys
     assert [each.partition(" (")[0] for each in report.obstacles] == ["no write was acknowledged in shard 2"]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("rate", [1.0, 5.0])
+def test_an_outage_with_rejections_is_not_overstated_at_a_low_rate(rate):
+    @in_world(replicas=1, controllers=1, shards=16)
+    async def scenario(world):
+        run = await start(world, 1000.0, rate=rate)
+        await asyncio.sleep(1.0)
+        world.set_space(world.of(1)[0], Space.LOW)
+        while not run.report.counts.failed:
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(20.0)
+        world.set_space(world.of(1)[0], Space.ENOUGH)
+        writes = run.report.counts.writes
+        await asyncio.sleep(30.0)
+        assert run.report.counts.writes > writes + 3, "the probe has left no debt"
+        run.verification.stop()
+        assert 20 <= (await run).longest_outages[1] < 23 and len(run.printed("outage: calls")) == 1
+
+    scenario()
 
 
 @pytest.mark.costly

@@ -206,10 +206,8 @@ def _run(plan: Plan, config: Config, output: str) -> Report:
             try:
                 print_line(line, err=output == "json")
             except OSError as error:
-                verification.stop()  # The keys must still be deleted.
-                # A reader that exits, as `tee` does at Ctrl-C, ends the run on purpose. A full disk does not.
-                if not isinstance(error, BrokenPipeError):
-                    verification.report.obstacles.append(f"the run could not write its output ({error})")
+                # The keys must still be deleted. If Ctrl-C has ended the reader, the load has stopped already.
+                verification.stop(f"the run ended early, because it could not write its output ({error})")
                 raise
 
     async def run(session: Session) -> Report:
