@@ -39,6 +39,7 @@ from shardkv.load.workload import (
     INSERT,
     KINDS,
     MODIFY,
+    PHASE_OFFSETS,
     PUT_IF_ABSENT,
     READ,
     REVERSE_SCAN,
@@ -61,6 +62,7 @@ Emit = Callable[[int, Interval], None]
 
 FIRST_CALLERS = 64  # An open loop begins with this many callers.
 ADDED_CALLERS = 2  # Each caller that finds no other one free adds this many, so their number can double.
+LATE_SECONDS = 0.02  # A report that is later than this leaves a part of the operations to the next interval.
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,7 @@ class Recorder:
         self.latencies: list[list[float]] = [[] for _ in KINDS]
         self.work: list[Work] = []  # Callers append the work of each operation.
         self.measured_from = 0.0
+        self._index = 0  # That of the current interval.
         self.backlog: Callable[[], int] = lambda: 0  # See `Schedule.backlog`.
         self._backlog_before, self._cpu_before = 0, time.process_time()
 
@@ -103,25 +106,47 @@ class Recorder:
         self._replies_before = Counter(self._replies_by_group())
         self._cpu_before = time.process_time()
 
-    def flush(self, index: int, end_seconds: float | None = None) -> None:
-        """Report the current interval, and begin a new one. `end_seconds` is for the last, partial interval."""
+    @property
+    def interval_ends_at(self) -> float:
+        return self.measured_from + (self._index + 1) * INTERVAL_SECONDS
+
+    def flush_ended(self, now: float) -> None:
+        """Report each interval that has ended. An overloaded worker is late, even by several intervals."""
+        while (late_seconds := now - self.interval_ends_at) >= 0:
+            self._flush((self._index + 1) * INTERVAL_SECONDS, late_seconds)
+
+    def finish(self, now: float) -> float:
+        """Report all that remains, and return the length of the measurement in seconds."""
+        self.flush_ended(now)
+        seconds = max(now - self.measured_from, 1e-9)
+        self._flush(seconds, 0.0)
+        return seconds
+
+    def _flush(self, end_seconds: float, late_seconds: float) -> None:
+        """Report the current interval, and begin a new one.
+
+        If this is late, the recorded operations cover more time than the interval. It then gets only its share
+        of them, so that its rate is their number divided by the time that they really cover.
+        """
+        share = INTERVAL_SECONDS / (INTERVAL_SECONDS + late_seconds) if late_seconds > LATE_SECONDS else 1.0
         interval, self._current = self._current, Interval()
-        interval.end_seconds = end_seconds or (index + 1) * INTERVAL_SECONDS
-        interval.ended_at = time.time()
+        interval.end_seconds, interval.ended_at = end_seconds, time.time() - late_seconds
         backlog, cpu = self.backlog(), time.process_time()
         interval.backlog_growth, self._backlog_before = backlog - self._backlog_before, backlog
         interval.cpu_seconds, self._cpu_before = cpu - self._cpu_before, cpu
-        replies = Counter(self._replies_by_group())
-        interval.by_group, self._replies_before = replies - self._replies_before, replies
+        replies = Counter(self._replies_by_group()) - self._replies_before
+        interval.by_group = Counter({gid: round(number * share) for gid, number in replies.items()})
+        self._replies_before += interval.by_group
         for histogram, values in zip(interval.by_kind, self.latencies, strict=True):
-            histogram.add_all(_take(values))
-        interval.work = total_work(_take(self.work))
-        self._emit(index, interval)
+            histogram.add_all(_take(values, share))
+        interval.work = total_work(_take(self.work, share))
+        self._emit(self._index, interval)
+        self._index += 1
 
 
-def _take(values: list[T]) -> list[T]:
-    """Take the list's values. Values that other threads append meanwhile stay for the next interval."""
-    taken = values[:]
+def _take(values: list[T], share: float) -> list[T]:
+    """Take the oldest values. The rest, and those that other threads append meanwhile, stay in the list."""
+    taken = values[: round(len(values) * share)]
     del values[: len(taken)]
     return taken
 
@@ -214,26 +239,15 @@ async def drive(
                 group.create_task(call())
     finally:
         flushing.cancel()
-    return _finish(recorder, clock())
-
-
-def _finish(recorder: Recorder, now: float) -> float:
-    seconds = max(now - recorder.measured_from, 1e-9)
-    recorder.flush(int(seconds / INTERVAL_SECONDS), seconds)
-    return seconds
+    return recorder.finish(clock())
 
 
 async def _flush_forever(recorder: Recorder) -> None:
-    index = 0
     await asyncio.sleep(recorder.measured_from - time.perf_counter())
     recorder.end_warm_up()
     while True:
-        end = recorder.measured_from + (index + 1) * INTERVAL_SECONDS
-        # A sleep may end early, and after an early flush `_finish` could report this interval again.
-        while (early := end - time.perf_counter()) > 0:
-            await asyncio.sleep(early)
-        recorder.flush(index)
-        index += 1
+        await asyncio.sleep(recorder.interval_ends_at - time.perf_counter())
+        recorder.flush_ended(time.perf_counter())
 
 
 def _async_operations(
@@ -369,13 +383,11 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
     if plan.warm_up_seconds:
         threads.supervise(until=schedule.measured_from)
         recorder.end_warm_up()
-    index = 0
-    while threads.supervise(until=schedule.measured_from + (index + 1) * INTERVAL_SECONDS):
-        recorder.flush(index)
-        index += 1
+    while threads.supervise(until=recorder.interval_ends_at):
+        recorder.flush_ended(clock())
     if threads.failures:
         raise threads.failures[0]
-    return _finish(recorder, clock())
+    return recorder.finish(clock())
 
 
 def _blocking_operations(
@@ -448,12 +460,12 @@ async def clear(clerk: AsyncShardClerk, workload: Workload) -> int:
         Random(0).shuffle(prefixes)
         return await delete_all(clerk.delete_prefix, prefixes)
     deleted = await delete_all(clerk.delete, workload.keys_of(_scattered(workload.keys)))
-    first = workload.keys
-    while workload.mix[INSERT]:
-        existed = await delete_all(clerk.delete, workload.keys_of(range(first, first + ABSENT_RUN_LENGTH)))
-        if not existed:
-            break
-        deleted, first = deleted + existed, first + ABSENT_RUN_LENGTH
+    for offset in PHASE_OFFSETS if workload.mix[INSERT] else ():
+        for first in count(workload.keys + offset, ABSENT_RUN_LENGTH):
+            existed = await delete_all(clerk.delete, workload.keys_of(range(first, first + ABSENT_RUN_LENGTH)))
+            if not existed:
+                break
+            deleted += existed
     return deleted
 
 

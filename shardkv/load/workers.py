@@ -35,7 +35,7 @@ from shardkv.client.transport import slow_calls
 from shardkv.load import driver
 from shardkv.load.driver import LoadPlan, Recorder
 from shardkv.load.results import Interval, RunResults
-from shardkv.load.workload import OperationGenerator, Workload
+from shardkv.load.workload import PHASE_OFFSETS, OperationGenerator, Workload
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.tls import Tls
 
@@ -201,8 +201,7 @@ def _collect(
                     raise with_reason(Unavailable(text), reason)
         complete = min(running.values()) if running else max(results.intervals, default=-1) + 1
         for index in range(passed_on, complete):
-            if index in results.intervals:  # A late worker skips intervals at its end.
-                on_interval(index, results.intervals[index])
+            on_interval(index, results.intervals[index])
         passed_on = complete
 
 
@@ -319,13 +318,14 @@ MAX_THREADS = 5_000  # The same limit for callers that are threads.
 def measure_capacity(job: Job, on_loaded: Callable[[int], None]) -> float:
     """Return the peak throughput in operations per second. Raises WorkerFailed or Unavailable."""
     peak, callers = 0.0, max(16, job.processes)
+    offsets = iter(PHASE_OFFSETS[:-1])  # The last one is for the open loop.
     while callers <= MAX_CALLERS:
         plan = replace(
             job.plan, callers=callers, operations=None, seconds=PROBE_SECONDS, rate=None, warm_up_seconds=0.5
         )
-        results = run(
-            replace(job, plan=plan, load=job.load and not peak), on_loaded, lambda index, interval: None
-        )
+        workload = replace(job.workload, insert_offset=next(offsets))
+        probe = replace(job, workload=workload, plan=plan, load=job.load and not peak)
+        results = run(probe, on_loaded, lambda index, interval: None)
         rate = results.total().operations / max(results.seconds, 1e-9)
         if results.interrupted:
             raise KeyboardInterrupt
@@ -349,7 +349,8 @@ def callers_for(rate: float, job: Job) -> int:
 def run_at_rate(rate: float, job: Job, on_interval: Callable[[int, Interval], None]) -> RunResults:
     """Run an open loop at `rate` operations per second. Raises WorkerFailed or Unavailable."""
     plan = replace(job.plan, callers=callers_for(rate, job), rate=rate)
-    return run(replace(job, plan=plan, load=False), lambda count: None, on_interval)
+    workload = replace(job.workload, insert_offset=PHASE_OFFSETS[-1])
+    return run(replace(job, workload=workload, plan=plan, load=False), lambda count: None, on_interval)
 
 
 def run_at_multiple(

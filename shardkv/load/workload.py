@@ -180,6 +180,8 @@ FAR_DRAWS = 50
 MAX_PRECOMPUTED_KEYS = 200_000
 MAX_SAMPLED_KEYS = 10_000  # So many keys show which groups a workload reaches.
 MAX_INSERT_OFFSET = 9 * 10**11  # The number in a spread key has twelve digits.
+# The `insert_offset` of each phase of an overload test, if the cleanup must find the keys by counting.
+PHASE_OFFSETS = range(0, MAX_INSERT_OFFSET, 10**11)
 
 
 def parse_mix(text: str) -> tuple[float, ...]:
@@ -238,7 +240,7 @@ class Workload:
         Each phase of an overload test is such a run.
         """
         if not self.is_kept and self.shape != SPREAD:
-            return self  # The cleanup finds these keys by counting up from `keys`.
+            return self  # The cleanup finds these keys by counting up from each of `PHASE_OFFSETS`.
         return replace(self, insert_offset=rng.randrange(MAX_INSERT_OFFSET))
 
     @property

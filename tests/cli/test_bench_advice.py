@@ -21,7 +21,7 @@ def fail_during_the_load(error: ShardKVError, pipe) -> float:
     recorder = workers._recorder(dict, pipe)
     recorder.record_error(error)
     recorder.record_error(DeadlineExceeded("a later error"))
-    recorder.flush(0)
+    recorder.finish(0.1)
     return 0.5
 
 

@@ -10,10 +10,10 @@ import pytest
 
 from shardkv.cli.bench_view import IntervalLines
 from shardkv.load import workers
-from shardkv.load.driver import FIRST_CALLERS, LoadPlan, Recorder, Schedule, drive, drive_threads
+from shardkv.load.driver import FIRST_CALLERS, LoadPlan, Recorder, Schedule, clear, drive, drive_threads
 from shardkv.load.plot import draw
 from shardkv.load.results import Interval, RunResults, SeenConfig
-from shardkv.load.workload import WORKLOADS, OperationGenerator, Workload
+from shardkv.load.workload import WORKLOADS, OperationGenerator, Workload, parse_mix
 
 NOON = 12 * 3600.0  # The Unix time at which the runs of these tests begin.
 CONFIGS = [SeenConfig(0.0, 2), SeenConfig(NOON + 1.2, 3)]
@@ -88,6 +88,51 @@ def test_an_interval_is_passed_on_once_when_every_running_worker_has_reported_it
             [first, second], RunResults(), print, lambda index, each: seen.append((index, each.operations))
         )
     assert seen == [(0, 6), (1, 1), (2, 1)]
+
+
+@pytest.mark.parametrize("times", [(0.5, 1.0, 1.5, 2.0), (0.9, 1.0, 2.2), (0.3, 1.7), ()])
+def test_a_steady_load_has_even_intervals_however_late_the_worker_reports(times, monkeypatch):
+    intervals, replies = {}, {1: 0}
+    recorder = Recorder(lambda: replies, intervals.__setitem__)
+    for now in *times, 2.25:
+        monkeypatch.setattr("time.time", lambda now=now: NOON + now)
+        recorder.latencies[0] += [0.001] * (round(1000 * now) - replies[1])
+        replies[1] = round(1000 * now)
+        recorder.finish(now) if now == 2.25 else recorder.flush_ended(now)
+    assert list(intervals) == [0, 1, 2, 3, 4]
+    assert [each.operations for each in intervals.values()] == [500, 500, 500, 500, 250]
+    assert [each.by_group[1] for each in intervals.values()] == [500, 500, 500, 500, 250]
+    assert [round(each.ended_at - NOON, 3) for each in intervals.values()] == [0.5, 1.0, 1.5, 2.0, 2.25]
+
+
+def test_a_punctual_report_leaves_no_operation_to_an_outage():
+    intervals = {}
+    recorder = Recorder(dict, intervals.__setitem__)
+    recorder.latencies[0] += [0.001] * 1000
+    recorder.flush_ended(0.505)
+    assert intervals[0].operations == 1000
+
+
+def test_each_phase_of_an_overload_test_inserts_new_keys_and_the_cleanup_finds_them(monkeypatch):
+    stored = []
+
+    def run(job, *_):
+        source = OperationGenerator(job.workload.for_new_run(Random(1)), 0, 1, Random(1))
+        stored.extend(source.new_key() for _ in range(1100))
+        return results_of(interval_of(1.0, {1: len(stored)}))  # The throughput keeps growing.
+
+    async def delete(key):
+        existed = key in left
+        left.discard(key)
+        return existed
+
+    monkeypatch.setattr(workers, "run", run)
+    workload = Workload(parse_mix("insert=1"), "uniform", 10, 1, "time")
+    job = workers.Job(("x:1",), workload, LoadPlan(1, None, 1.0, None, 0, "leader"), False, False, 1, 1)
+    workers.run_at_multiple(2, job, print, print)
+    left = set(stored)
+    assert sorted(left) == stored, "the keys are different, and still sequential"
+    assert asyncio.run(clear(SimpleNamespace(delete=delete), workload)) == len(stored) == 7 * 1100
 
 
 def test_the_lines_show_a_stall_a_new_group_and_the_last_operations(capsys):

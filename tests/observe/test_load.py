@@ -218,8 +218,8 @@ def test_the_warm_up_is_not_measured_and_every_interval_is_reported_once() -> No
     answered[1] += 3
     answered[2] += 1
     recorder.latencies[READ] += [0.001, 0.002, 0.003, 0.004]
-    recorder.flush(0)
-    recorder.flush(1)
+    recorder.finish(INTERVAL_SECONDS)
+    assert [index for index, _ in intervals] == [0, 1]
     figures = RunResults(seconds=INTERVAL_SECONDS)
     for index, interval in intervals:
         figures.add(index, Interval.decode(interval.encode()))
