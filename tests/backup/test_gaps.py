@@ -17,7 +17,7 @@ from shardkv.backup.manifest import BackupError, manifest_name
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import DirectoryStore, is_backup_object
-from shardkv.cli.commands.backup import list_backups
+from shardkv.cli.commands.backup import _read_listing, list_backups
 from shardkv.wire.util.text import MAX_TIME_MS, format_time
 from tests.backup.archived_logs import (
     CLUSTER,
@@ -249,10 +249,32 @@ def test_backup_list_names_a_gap_until_the_next_backup(monkeypatch, later_writes
     assert gap == same and gap[0] == after and datetime.fromisoformat(gap[1]).year == 9999
 
     before = format_time(asyncio.run(site.back_up()).time_ms)
+    assert listed() == ([line], [[gap], [gap], []]), "the archive does not continue that backup yet"
+    site.log.put("continued")
     asyncio.run(site.archive_quiet_hour())
     (line,), gaps = listed()
     assert f"between {after} and {before}" in line
     assert gaps == [[(after, before)], [(after, before)], []]
+
+
+def test_a_backup_within_a_gap_does_not_end_it():
+    async def listed_gaps():
+        listed, _ = await _read_listing(site.store)
+        return [gap[:2] for each in listed for gap in each.final_gaps]
+
+    async def scenario():
+        await site.back_up()
+        after_ms = await site.archive_quiet_hour()
+        puts(site.log, "unarchived", 5)
+        within_ms = (await site.back_up()).time_ms
+        await site.cause_gap(later_writes=0)
+        assert await listed_gaps() == [(after_ms, MAX_TIME_MS)]
+        site.log.put("next")
+        await site.archive_quiet_hour()
+        assert await listed_gaps() == [(after_ms, within_ms), (within_ms, MAX_TIME_MS)]
+
+    site = Site()
+    asyncio.run(scenario())
 
 
 @pytest.mark.processes
