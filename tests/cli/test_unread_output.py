@@ -1,13 +1,16 @@
 """Commands that run for a long time go on, and can be stopped, while nobody reads their output."""
 
 import json
+import logging
 import os
 import queue
 import signal
 import subprocess
 import sys
 import threading
+import time
 from contextlib import ExitStack, contextmanager, suppress
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -88,6 +91,54 @@ def test_lines_are_dropped_while_one_reader_hangs_and_the_other_stream_goes_on(t
             until(lambda: err.read_text() == "a warning\n")
             is_reading.set()
     assert [written.get() for _ in range(written.qsize())] == [b"t\n", b"0\n", b"1\n", b"2\n"]
+    assert err.read_text().splitlines()[1].startswith("dropped 7 lines of standard output, ")
+
+
+def test_a_log_counts_its_dropped_lines_in_their_place_even_if_no_line_follows(monkeypatch):
+    monkeypatch.setattr(log_output, "MAX_QUEUED_LINES", 2)
+    lines = log_output._LineQueue("this log")
+    handler = log_output._RateLimitedQueueHandler(lines)
+    for burst in "abcde", "fgh":
+        for text in burst:
+            handler.emit(logging.makeLogRecord({"msg": text}))
+        *kept, note = [json.loads(log_output.JsonFormatter().format(lines.get_nowait())) for _ in range(3)]
+        assert [line["message"] for line in kept] == list(burst[:2]) and lines.empty()
+        assert note["level"] == "WARNING" and note["message"].startswith(f"dropped {len(burst) - 2} line")
+
+
+@pytest.mark.parametrize(("write_seconds", "waited"), [(0.25, 5), (1.0, 10), (1000.0, 2)])
+def test_the_exit_waits_for_a_slow_reader_but_not_for_ever(monkeypatch, write_seconds, waited):
+    """The clock is simulated, and so is the thread, which has 20 lines to write."""
+    monkeypatch.setattr(log_output._StreamWriter, "start", lambda self: None)
+    writer, clock = log_output._StreamWriter(sys.stderr), SimpleNamespace(now=0.0)
+
+    def sleep(_):
+        clock.now += 0.25
+        written = clock.now // write_seconds
+        writer.lines.unfinished_tasks, writer._writing_since = 20 - written, written * write_seconds
+
+    monkeypatch.setattr(log_output, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=sleep))
+    writer.lines.unfinished_tasks = 20
+    writer.wait_for_lines(0.0)
+    assert clock.now == waited
+
+
+def test_the_last_error_is_written_after_the_wait_for_a_hung_stdout(tmp_path, monkeypatch):
+    is_reading, write = threading.Event(), os.write
+
+    def write_slowly(descriptor, data):
+        is_reading.wait() if descriptor == sys.stdout.fileno() else time.sleep(0.02)
+        return write(descriptor, data)
+
+    err = tmp_path / "err"
+    with as_standard_streams(tmp_path / "out", err):
+        monkeypatch.setattr(os, "write", write_slowly)
+        with printing_in_background():
+            click.echo("unread")
+        click.echo("the last error", err=True)
+        written = err.read_text()
+        is_reading.set()
+    assert written == "the last error\n"
 
 
 def test_streams_that_a_program_has_redirected_are_left_alone(capsys):

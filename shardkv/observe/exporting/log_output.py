@@ -6,7 +6,7 @@ and a token bucket limits the lines from each call site. The next line from that
 dropped.
 
 Other commands that run for a long time print through the same kind of queue and thread, because the reader of
-their output may hang or exit.
+their output may hang or exit. A full queue drops lines, and a note in their place says how many.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from logging.handlers import QueueHandler, QueueListener
+from math import inf
 from pathlib import Path
 from typing import TextIO
 
 from shardkv.wire.util._streams import write_unbuffered
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.text import format_time, printable
+from shardkv.wire.util.text import format_time, plural, printable
 
 # The queue of the writer thread holds at most this many lines.
 MAX_QUEUED_LINES = 10_000
@@ -40,8 +41,9 @@ LINES_PER_SECOND, BURST_LINES = 10, 100
 MAX_CALL_SITES = 10_000
 MAX_LOG_BYTES = 16 << 20  # A longer log is renamed to `log.1`, which replaces the previous one.
 ROTATION_SECONDS = 1.0  # The interval at which `rotate_in_background` checks the size.
-# When a process ends, it waits this long for its queued lines. It checks them at this interval.
-FLUSH_SECONDS, FLUSH_POLL_SECONDS = 2.0, 0.01
+# A process that ends waits for its queued lines until a write has hung for the first time, and in all for at
+# most the second. It checks them at the third interval.
+FLUSH_SECONDS, MAX_FLUSH_SECONDS, FLUSH_POLL_SECONDS = 2.0, 10.0, 0.01
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
@@ -91,10 +93,36 @@ class TracebackToWarning(logging.Filter):
         return True
 
 
-class _RateLimitedQueueHandler(QueueHandler):
-    """Rate-limits records and queues them for the writer thread. A full queue drops and counts them."""
+class _DroppedLines(logging.LogRecord):
+    """The note that takes the place of consecutive lines that a full queue has dropped."""
 
-    lost = 0
+    def __init__(self, source: str) -> None:
+        super().__init__("shardkv", logging.WARNING, "", 0, source, None, None)
+        self.count = 1
+
+    def getMessage(self) -> str:
+        return f"dropped {plural(self.count, 'line')} of {self.msg}, whose reader or disk did not keep up"
+
+
+class _LineQueue(queue.Queue[logging.LogRecord]):
+    """Holds `MAX_QUEUED_LINES` lines, and counts further ones in a note at its end."""
+
+    def __init__(self, source: str) -> None:
+        super().__init__()
+        self._source = source
+
+    def put_nowait(self, item: logging.LogRecord) -> None:
+        with self.mutex:
+            if len(self.queue) >= MAX_QUEUED_LINES:
+                if isinstance(note := self.queue[-1], _DroppedLines):
+                    note.count += 1
+                    return
+                item = _DroppedLines(self._source)
+        self.put(item)
+
+
+class _RateLimitedQueueHandler(QueueHandler):
+    """Rate-limits records and queues them for the writer thread."""
 
     def __init__(self, lines: queue.Queue[logging.LogRecord]) -> None:
         super().__init__(lines)
@@ -119,16 +147,6 @@ class _RateLimitedQueueHandler(QueueHandler):
         record.msg, record.args = record.getMessage(), None
         return record
 
-    def enqueue(self, record: logging.LogRecord) -> None:
-        if self.lost:
-            lines, were = ("line", "was") if self.lost == 1 else ("lines", "were")
-            record.msg = f"{record.msg} ({self.lost} {lines} before this one {were} lost: the log's disk hung)"
-        try:
-            self.queue.put_nowait(record)
-            self.lost = 0
-        except queue.Full:
-            self.lost += 1
-
 
 class _StreamWriter(QueueListener):
     """A writer thread for a standard stream. It drops the lines that cannot be written.
@@ -138,35 +156,51 @@ class _StreamWriter(QueueListener):
     """
 
     def __init__(
-        self, stream: TextIO, formatter: logging.Formatter | None = None, file: Path | None = None
+        self,
+        stream: TextIO,
+        formatter: logging.Formatter | None = None,
+        file: Path | None = None,
+        notes_to: _StreamWriter | None = None,
     ) -> None:
-        """If `file` is stderr, the thread rotates it, and reopens it once it is moved or deleted."""
-        self.lines: queue.Queue[logging.LogRecord] = queue.Queue(MAX_QUEUED_LINES)
+        """If `file` is stderr, the thread rotates it, and reopens it once it is moved or deleted.
+
+        `notes_to` gets the notes about dropped lines, which could break a reader of JSON on stdout.
+        """
+        self.lines = _LineQueue("standard output" if stream is sys.__stdout__ else "this log")
         super().__init__(self.lines)
-        self._stream, self._formatter = stream, formatter or logging.Formatter()
+        self._stream, self._formatter, self._notes_to = stream, formatter or logging.Formatter(), notes_to
         self._file = file if file is not None and _is_stderr(file) else None
+        self._writing_since = inf  # The monotonic time at which the current write began, if there is one.
         self.start()
 
     def handle(self, record: logging.LogRecord) -> None:
+        if isinstance(record, _DroppedLines) and self._notes_to is not None:
+            self._notes_to.lines.put_nowait(logging.makeLogRecord({"msg": record.getMessage()}))
+            return
+        self._writing_since = time.monotonic()
         with suppress(OSError, ValueError):  # A broken or closed stream leaves no place to report that.
             if self._file is not None:
                 _rotate_stderr(self._file)
             write_unbuffered(self._stream, self._formatter.format(record) + "\n")
+        self._writing_since = inf
 
-    def wait_for_lines(self, deadline: float) -> None:
-        """Wait until the queued lines are written, but only until that monotonic time."""
-        while self.lines.unfinished_tasks and time.monotonic() < deadline:
+    def wait_for_lines(self, ending_since: float) -> None:
+        """Wait for the queued lines while the reader takes them. The process began to end at that time."""
+        deadline = time.monotonic() + MAX_FLUSH_SECONDS
+        while self.lines.unfinished_tasks:
+            if time.monotonic() >= min(deadline, max(ending_since, self._writing_since) + FLUSH_SECONDS):
+                return
             time.sleep(FLUSH_POLL_SECONDS)
 
 
 class _QueuedStream(io.TextIOBase):
-    """Stands in for a standard stream, and queues each complete line. A full queue drops it."""
+    """Stands in for a standard stream, and queues each complete line."""
 
-    def __init__(self, stream: TextIO) -> None:
-        self._writer = _StreamWriter(stream)
+    def __init__(self, stream: TextIO, notes_to: _StreamWriter | None) -> None:
+        self.writer = _StreamWriter(stream, notes_to=notes_to)
         self._descriptor = stream.fileno()
         self._incomplete_line = ""
-        self.flush_until = 0.0  # `flush` waits for the writer thread only until this monotonic time.
+        self.ending_since: float | None = None  # Until this is set, `flush` does not wait for the writer.
 
     def fileno(self) -> int:
         return self._descriptor
@@ -174,12 +208,12 @@ class _QueuedStream(io.TextIOBase):
     def write(self, text: str) -> int:
         *lines, self._incomplete_line = (self._incomplete_line + text).split("\n")
         for line in lines:
-            with suppress(queue.Full):  # A note about lost lines could break a reader of JSON.
-                self._writer.lines.put_nowait(logging.makeLogRecord({"msg": line}))
+            self.writer.lines.put_nowait(logging.makeLogRecord({"msg": line}))
         return len(text)
 
     def flush(self) -> None:
-        self._writer.wait_for_lines(self.flush_until)
+        if self.ending_since is not None:
+            self.writer.wait_for_lines(self.ending_since)
 
 
 @contextmanager
@@ -188,15 +222,16 @@ def printing_in_background() -> Iterator[None]:
 
     The streams stay replaced afterwards, because the command's last message must not hang either.
     """
-    streams = {name: _QueuedStream(getattr(sys, name)) for name in ("stdout", "stderr") if _is_original(name)}
-    for name, stream in streams.items():
-        setattr(sys, name, stream)
+    streams: list[_QueuedStream] = []
+    for name in filter(_is_original, ("stderr", "stdout")):
+        streams.append(_QueuedStream(getattr(sys, name), notes_to=streams[0].writer if streams else None))
+        setattr(sys, name, streams[-1])
     try:
         yield
     finally:
-        deadline = time.monotonic() + FLUSH_SECONDS
-        for stream in streams.values():
-            stream.flush_until = deadline
+        now = time.monotonic()
+        for stream in reversed(streams):  # Flushing stdout may add a note to stderr.
+            stream.ending_since = now
             stream.flush()
 
 
@@ -209,7 +244,7 @@ def queue_unhandled_warnings() -> None:
 
 def _handler_for(writer: _StreamWriter) -> logging.Handler:
     """A handler that queues its records for `writer`. The exit waits a limited time for the last ones."""
-    atexit.register(lambda: writer.wait_for_lines(time.monotonic() + FLUSH_SECONDS))
+    atexit.register(lambda: writer.wait_for_lines(time.monotonic()))
     return _RateLimitedQueueHandler(writer.lines)
 
 
