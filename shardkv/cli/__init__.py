@@ -11,8 +11,8 @@ Begin with `main.py`, which finds a command in `command_table.py` and reports al
     Connecting  `clerk.py` creates a clerk from the options, and `session.py` an admin's session.
                 `node_login.py` logs in with a node's certificate. `first_contact.py` detects a rejected one.
     Printing    `output.py` formats tables and JSON, and `layout.py` wraps them for a terminal. `progress.py`
-                and `key_counter.py` show progress. `status_table.py`, `node_table.py`, `map_changes.py` and
-                `departed_groups.py` each print one kind of result.
+                shows progress, and `waiting.py` what a change waits for. `status_table.py`, `node_table.py`,
+                `map_changes.py` and `departed_groups.py` each print one kind of result.
 
 Some commands need more than that:
 

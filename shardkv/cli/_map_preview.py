@@ -11,7 +11,7 @@ from shardkv.admin._preview import Preview, Size
 from shardkv.admin.session import Session
 from shardkv.cli.map_changes import changes_json, describe_move, describe_split, merges_json
 from shardkv.cli.output import defer_json, print_line, print_table
-from shardkv.cli.progress import ProgressLine
+from shardkv.cli.progress import Progress
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId
 from shardkv.wire.util.text import format_size
@@ -41,7 +41,7 @@ async def preview_change(
         warn(f"the real command would warn: {text}")  # Such a text may say that something is done.
 
     preview = Preview(session, warn)
-    with ProgressLine(output) as progress:
+    with Progress(output) as progress:
         await preview.run(request, timeout, may_repeat, predict_warning, progress.show)
     if output == "json":
         defer_json(_as_json(preview))

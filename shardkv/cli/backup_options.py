@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
@@ -15,9 +14,10 @@ from shardkv.backup.stores.encryption import EncryptedStore, read_key_file
 from shardkv.backup.stores.open import open_store
 from shardkv.backup.stores.store import Store
 from shardkv.cli.common import FiniteRange, NonEmptyPath
-from shardkv.cli.output import console, print_line
+from shardkv.cli.output import print_line
+from shardkv.cli.progress import following
 from shardkv.wire.util.platform import raise_open_file_limit
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_size, plural
 
 T = TypeVar("T")
 MEGABYTE = 1_000_000
@@ -91,20 +91,12 @@ def print_note(line: str) -> None:
 
 
 @contextmanager
-def transfer_bars(*labels: str) -> Iterator[list[Callable[[int], None]]]:
-    """Show a progress bar for each label, but only on a terminal. Yields a function for each to add bytes."""
-    if not sys.stdout.isatty():
-        yield [lambda size: None] * len(labels)
-        return
-    from rich import progress  # It is slow to import.
+def counting_bytes(*verbs: str) -> Iterator[list[Callable[[int], None]]]:
+    """Show how many bytes were "loaded" or the like. Yields a function for each verb, which adds bytes."""
+    sizes = dict.fromkeys(verbs, 0)
 
-    with progress.Progress(
-        progress.TextColumn("{task.description}"),
-        progress.BarColumn(),
-        progress.DownloadColumn(),
-        progress.TransferSpeedColumn(),
-        progress.TimeElapsedColumn(),
-        console=console(),
-        transient=True,
-    ) as bars:
-        yield [partial(bars.advance, bars.add_task(label, total=None)) for label in labels]
+    def add(verb: str, size: int) -> None:
+        sizes[verb] += size
+
+    with following(lambda: ", ".join(f"{format_size(size)} {verb}" for verb, size in sizes.items())):
+        yield [partial(add, verb) for verb in verbs]

@@ -9,7 +9,7 @@ from rich.live import Live
 from rich.table import Table
 
 from shardkv.cli.output import console, print_line
-from shardkv.cli.progress import ProgressLine
+from shardkv.cli.progress import Progress
 from shardkv.load.results import INTERVAL_SECONDS, Interval, RunResults, SeenConfig, config_at
 
 # The largest width of the live view, including its bars, in characters.
@@ -102,7 +102,7 @@ class LiveView:
         self._first_line, self._lines = first_line, lines
         self.has_begun = False  # Whether the cluster has replied, and so may have keys of this run.
         self._results = RunResults()
-        self._progress = ProgressLine(output)
+        self._progress = Progress(output)
         shown = output == "table" and console().is_terminal and lines is None
         self._live = Live(console=console(), transient=True, auto_refresh=False) if shown else None
 

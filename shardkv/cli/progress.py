@@ -1,34 +1,37 @@
-"""Shows the progress of a long step: a bar on a terminal, otherwise occasional lines on stderr."""
+"""Shows the progress of a long step on stderr: a bar on a terminal, and otherwise occasional lines.
+
+Commands on one key import this module, so rich is imported only when a bar is first drawn.
+"""
 
 from __future__ import annotations
 
 import math
 import re
+import sys
+import threading
 import time
-from typing import Self
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING, Self
 
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-from rich.table import Column
+from shardkv.admin.errors import INTERRUPTED, Failed
+from shardkv.cli.output import console, escaped, ignoring_write_errors, print_line
+from shardkv.wire.util.text import plural
 
-from shardkv.cli.output import console, escaped, print_line
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.availability import count_available
-from shardkv.observe.diagnosing.diagnosis import unserved_reasons
-from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
-from shardkv.shardctrler.shard_map import Shard
+if TYPE_CHECKING:
+    from rich.progress import Progress as Bar
 
 CHANGED_SECONDS = 2.0  # The minimum time between two lines with different texts.
-REPEAT_SECONDS = 10.0  # An unchanged line is repeated at this interval.
-# A progress line names no more than this many reasons for waiting.
-MAX_REASONS = 3
+REPEAT_SECONDS = 10.0  # An unchanged line is repeated at this interval, and so is each line of `following`.
+REDRAW_SECONDS = 0.5  # The interval at which `following` updates a bar.
 
 
-class ProgressLine:
+class Progress:
     """A context manager that shows nothing until `show` is called. `output` is the command's -o option."""
 
-    def __init__(self, output: str) -> None:
-        self._on_terminal = output != "json" and console().is_terminal
-        self._bar: Progress | None = None
+    def __init__(self, output: str = "table") -> None:
+        self.has_bar = output != "json" and sys.stderr is not None and sys.stderr.isatty()
+        self._bar: Bar | None = None
         self._text, self._shown_at = "", -math.inf
 
     def __enter__(self) -> Self:
@@ -43,16 +46,9 @@ class ProgressLine:
             self._bar.stop()
             self._bar = None
 
-    def show(self, text: str, done: int = 0, total: int | None = None) -> None:
-        if self._on_terminal:
-            if self._bar is None:
-                wrapped = TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold"))
-                self._bar = Progress(
-                    BarColumn(12), TimeElapsedColumn(), wrapped, console=console(), transient=True
-                )
-                self._bar.add_task(escaped(text), completed=done, total=total)
-                self._bar.start()
-            self._bar.update(self._bar.task_ids[0], description=escaped(text), completed=done, total=total)
+    def show(self, text: str, done: float = 0, total: float | None = None) -> None:
+        if self.has_bar:
+            self._draw(escaped(text), done, total)
             return
         now = time.monotonic()
         without_timers = re.sub(r"\d+ s\b", "", text)  # A countdown alone does not make the line a new one.
@@ -61,34 +57,77 @@ class ProgressLine:
             self._text, self._shown_at = without_timers, now
             print_line(text, err=True)
 
+    def _draw(self, text: str, done: float, total: float | None) -> None:
+        if self._bar is None:
+            self._bar = _new_bar()
+            self._bar.add_task(text, total=total)
+            self._bar.start()
+        is_new, self._text = text != self._text, text
+        self._bar.update(self._bar.task_ids[0], description=text, completed=done, total=total, refresh=is_new)
 
-def show_waiting(
-    progress: ProgressLine, overview: Overview, is_starting: bool = False, moves: MoveProgress | None = None
-) -> None:
-    """Show how many shards clients can use, and what is awaited. Shows nothing once all have arrived.
 
-    `is_starting` means that the command has just started the processes, so their silence needs no advice.
-    `moves` has followed the migrations up to this overview.
+def _new_bar() -> Bar:
+    from rich.console import Console
+    from rich.progress import BarColumn, TextColumn, TimeElapsedColumn
+    from rich.progress import Progress as Bar
+    from rich.table import Column
+
+    # If stdout is the terminal too, its lines must appear above the bar. Otherwise a pager may be using the
+    # terminal, so the bar is redrawn only when it changes.
+    is_shared = sys.stdout.isatty()
+    return Bar(
+        BarColumn(12),
+        TimeElapsedColumn(),
+        TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold")),
+        console=console() if is_shared else Console(stderr=True),
+        transient=True,
+        auto_refresh=is_shared,
+        redirect_stdout=is_shared,
+    )
+
+
+@contextmanager
+def following(
+    describe: Callable[[], str], fraction: Callable[[], float | None] = lambda: None
+) -> Iterator[None]:
+    """Show the progress of the work in this block, unless it ends soon. `fraction` is the completed part.
+
+    A thread calls the two functions, so the lines go on while the work is stalled or does not yield.
     """
-    unserved = overview.unserved()
-    if not unserved or not overview.config.groups:
-        return
-    migrations = describe_migrations(overview, moves.copies if moves else None)
-    reasons = ([] if is_starting else unserved_reasons(overview)) + migrations
-    # Clients can use a shard that has yet to arrive, but only arrivals advance the bar.
-    arrived, total = overview.served_counts()
-    available = count_available(overview)
-    delays = (_describe_delay(overview, shard, available == total) for shard in unserved)
-    reasons = reasons or list(dict.fromkeys(delays))
-    summary = moves.describe() if moves else ""
-    served = f"{available} of {total} shards serve" + (f" ({summary})" if summary else "")
-    progress.show(f"waiting: {served}: {'; '.join(reasons[:MAX_REASONS])}", arrived, total)
+    has_ended = threading.Event()
+
+    def follow() -> None:
+        with ignoring_write_errors(sys.stderr), Progress() as progress:
+            while not has_ended.wait(REDRAW_SECONDS if progress.has_bar else REPEAT_SECONDS):
+                done = fraction()
+                progress.show(describe(), done or 0, None if done is None else 1)
+
+    thread = threading.Thread(target=follow, name="shardkv-progress", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
 
 
-def _describe_delay(overview: Overview, shard: Shard, is_available: bool) -> str:
-    leader = overview.leader(shard.gid)
-    if leader is not None and leader.config_num < overview.config.num:
-        return f"group {shard.gid} has yet to learn configuration {overview.config.num}"
-    if is_available:
-        return f"shard {shard.id} is about to move to group {shard.gid}"
-    return f"group {shard.gid} does not serve shard {shard.id} yet"
+@contextmanager
+def counting_keys(
+    verb: str, advice: str = "", fraction: Callable[[], float] | None = None, is_shown: bool = True
+) -> Iterator[Callable[[int, bytes], None]]:
+    """Yield an `on_progress` that shows the number of keys. Ctrl-C becomes a failure that reports it.
+
+    `verb` says what happens to the keys, such as "deleted". `advice` ends the message after Ctrl-C.
+    """
+    keys, done = 0, None
+
+    def count(so_far: int, _: bytes) -> None:
+        nonlocal keys, done
+        keys, done = so_far, fraction() if fraction else None
+
+    try:
+        with following(lambda: f"{plural(keys, 'key')} {verb}", lambda: done) if is_shown else nullcontext():
+            yield count
+    except KeyboardInterrupt:
+        text = f"interrupted: {plural(keys, 'key was', 'keys were')} {verb}{advice}"
+        raise Failed(text, INTERRUPTED, "Interrupted") from None

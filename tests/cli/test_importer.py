@@ -14,7 +14,7 @@ import pytest
 from shardkv.admin import load_dump
 from shardkv.admin.errors import Failed
 from shardkv.admin.load_dump import BatchLoader, Importer, LoadInput
-from shardkv.cli.key_counter import KeyCounter
+from shardkv.cli.progress import counting_keys
 from shardkv.client import PermissionDenied, ShardClerk, Unavailable
 from shardkv.client.runtime.waiting import LoopCall, Wakeup
 from shardkv.interchange import spool
@@ -132,7 +132,7 @@ def load_batches(batches, after=0, end=None):
 
     with patch.object(load_dump, "BATCH_KEYS", 1), patch.object(load_dump, "start_batch", side_effect=batches):
         loader = BatchLoader("it", records(), after)
-        loader.load(None, KeyCounter("loaded"))
+        loader.load(None, counting_keys("loaded"))
     return loader.keys.count()
 
 
@@ -198,7 +198,7 @@ def test_files_have_the_same_records_and_reports_however_many_fit_into_the_spool
     report, expected = Report(), Report()
     with closing(spool.Spool()) as shared:
         for file in files:
-            file.check(Limits(), KeyCounter("checked"), spool=shared)
+            file.check(Limits(), counting_keys("checked"), spool=shared)
         for file in files:
             assert list(file.records_to_load(Limits(), report)) == list(file.records(Limits(), expected))
             assert vars(report) == vars(expected) and file.fraction_read() == 1
@@ -208,7 +208,7 @@ def test_the_progress_of_a_spooled_file_begins_again(monkeypatch):
     monkeypatch.setattr(load_dump, "BATCH_KEYS", 1)
     file = file_of("a.jsonl", "ab")
     with closing(spool.Spool()) as shared:
-        file.check(Limits(), KeyCounter("checked"), spool=shared)
+        file.check(Limits(), counting_keys("checked"), spool=shared)
         assert [file.fraction_read() for _ in file.records_to_load(Limits(), Report())] == [0.5, 1]
 
 

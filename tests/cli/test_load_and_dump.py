@@ -18,7 +18,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.admin import load_dump
-from shardkv.cli.key_counter import KeyCounter
+from shardkv.cli.progress import counting_keys
 from shardkv.client import Busy, DeadlineExceeded, Entry, OutOfSpace, ShardClerk
 from shardkv.interchange.files import read_records
 from shardkv.interchange.records import Report
@@ -68,7 +68,7 @@ def test_a_bad_line_loads_nothing_and_an_interrupted_load_can_resume(
     changed = load_dump.LoadInput("it", io.BytesIO(bad.read_bytes()), read_records, b"")
     with pytest.raises(load_dump.Failed, match=r"line 11.* 8 keys of it were loaded: `--after 8` resumes"):
         load_dump.BatchLoader("it", changed.records(Limits(), Report()), 0).load(
-            shardkv_clerk, KeyCounter("loaded")
+            shardkv_clerk, counting_keys("loaded")
         )
     assert shardkv_clerk.count() == 8
     result = run(shardkv_cluster, "load", "--after", "8", "-", given="".join(good).encode())
@@ -263,7 +263,7 @@ def test_a_pipe_that_claims_to_be_seekable_is_copied(monkeypatch):
     with WindowsPipe(reading) as pipe:
         monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=pipe))
         with load_dump.open_inputs(["-"], read_records, b"") as (source,):
-            source.check(Limits(), KeyCounter("checked"))
+            source.check(Limits(), counting_keys("checked"))
             assert [record.key for record in source.records(Limits(), Report())] == [b"a"]
 
 

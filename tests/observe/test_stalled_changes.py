@@ -4,7 +4,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.progress import ProgressLine, show_waiting
+from shardkv.cli.progress import Progress
+from shardkv.cli.waiting import show_waiting
 from shardkv.observe.diagnosing.availability import count_available, unavailable_shards
 from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
 from shardkv.observe.diagnosing.ownership import ownership_problems
@@ -130,13 +131,13 @@ def test_undoing_a_move_to_a_dead_group_is_advised_only_for_unchanged_boundaries
     ],
 )
 def test_a_wait_counts_the_shards_that_clients_can_use(second, line, capsys):
-    show_waiting(ProgressLine("json"), cluster(leader({1: row("SERVING", b"", b"m", epoch=1)}), second))
+    show_waiting(Progress("json"), cluster(leader({1: row("SERVING", b"", b"m", epoch=1)}), second))
     assert capsys.readouterr().err.startswith(f"waiting: {line}")
 
 
 def test_a_shard_that_its_old_group_still_serves_is_not_called_unserved(capsys):
     source = leader({1: row("SERVING", b"", b"m", epoch=1), 2: row("SERVING", b"m", epoch=1)}, config_num=1)
-    show_waiting(ProgressLine("json"), cluster(source, leader({})))
+    show_waiting(Progress("json"), cluster(source, leader({})))
     line = capsys.readouterr().err
     assert "2 of 2 shards serve" in line and "shard 2 is about to move to group 2" in line
     assert "does not serve" not in line
@@ -146,7 +147,7 @@ def test_a_shard_that_its_old_group_still_serves_is_not_called_unserved(capsys):
     ("text", "lines"), [("1 replica to move; it is replaced in {} s", 2), ("{} replicas to move", 6)]
 )
 def test_a_countdown_alone_does_not_repeat_a_progress_line_early(text, lines, capsys):
-    progress = ProgressLine("json")
+    progress = Progress("json")
     for now in range(0, 12, 2):
         with mock.patch("shardkv.cli.progress.time.monotonic", return_value=now):
             progress.show(text.format(1800 - now))

@@ -17,6 +17,7 @@ from shardkv.cli import probe
 from shardkv.cli.common import Seconds, handle_errors, output_option_with, wait_options
 from shardkv.cli.options import find_tls, tls_options
 from shardkv.cli.output import defer_json
+from shardkv.cli.progress import Progress
 from shardkv.wire.util.address import single_address
 
 
@@ -77,13 +78,11 @@ def _check(address: str, timeout: float, alive: bool, ready: bool, output: str) 
 
 
 def _wait_for(check: Callable[[], str], seconds: float, output: str) -> str:
-    from shardkv.cli.progress import ProgressLine  # A single check does not pay for this import.
-
     async def attempt() -> str:
         return check()
 
     # A check blocks the event loop, and `asyncio.run` would postpone Ctrl-C until its end.
-    with ProgressLine(output) as progress, closing(asyncio.new_event_loop()) as loop:
+    with Progress(output) as progress, closing(asyncio.new_event_loop()) as loop:
         return loop.run_until_complete(retry(attempt, _may_recover, seconds, progress.show))
 
 
