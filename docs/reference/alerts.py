@@ -22,8 +22,10 @@ explains how to install them, the [metrics reference](metrics-reference.md) desc
 An alert fires once its condition has held for the time in the column *after*. A word in angle brackets stands
 for the value of that label."""
 RECORDS_INTRODUCTION = """\
-Prometheus keeps the last list of targets of a node that has died. These rules find the replicas in such a list
-that the controllers no longer assign, so that the alerts of a replica end once it has been replaced."""
+The first two rules select the targets that are replicas or proxies, whatever their jobs are named.
+
+Prometheus keeps the last list of targets of a node that has died. The other rules find the replicas in such a
+list that the controllers no longer assign, so that the alerts of a replica end once it has been replaced."""
 
 
 def annotation(template: str) -> str:

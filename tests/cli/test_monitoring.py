@@ -17,7 +17,8 @@ from tests.check.sources import ROOT
 def test_the_prometheus_configuration_names_the_given_nodes() -> None:
     printed = CliRunner().invoke(main, ["monitoring", "prometheus", "--controllers", "kv:7400,[::1]:8000"])
     (job,) = yaml.safe_load(printed.stdout)["scrape_configs"]
-    assert job["http_sd_configs"] == [{"url": "http://kv:7401/targets"}, {"url": "http://[::1]:8001/targets"}]
+    urls = [source["url"] for source in job["http_sd_configs"]]
+    assert urls == ["http://kv:7401/targets#kv:7400", "http://[::1]:8001/targets#kv:7400"]
 
 
 @pytest.mark.processes

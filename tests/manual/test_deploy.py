@@ -206,7 +206,7 @@ def test_prometheus_scrapes_what_the_units_serve_and_accepts_the_alerts():
     metrics = (ROOT / "docs/metrics-reference.md").read_text()
     for rule in rules:
         for name in re.findall(r"\bshardkv_(\w+)", rule["expr"]):
-            assert f"`shardkv_{name}`" in metrics, f"{rule['alert']}: no process has shardkv_{name}"
+            assert f"`shardkv_{name}`" in metrics, f"{rule['expr']}: no process has shardkv_{name}"
     promtool = shutil.which("promtool")
     if promtool is None:
         return

@@ -1,12 +1,14 @@
-"""The shipped alerts fire while a problem lasts, and no longer."""
+"""The shipped alerts fire while a problem lasts and no longer, and like the dashboard keep clusters apart."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import shutil
 import subprocess
 from pathlib import Path
+from string import Template
 
 import pytest
 import yaml
@@ -157,27 +159,154 @@ CASES = {
 }
 
 
-@pytest.mark.processes
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
-def test_exactly_the_fitting_alerts_fire(tmp_path: Path) -> None:
+# The labels that replace the job's name for a cluster under test, and for a second cluster.
+LAYOUTS = {
+    "two jobs": ('job="one"', 'job="two"'),
+    "one job": ('job="kv", cluster="one"', 'job="kv", cluster="two"'),
+    "one job, and only one name": ('job="kv"', 'job="kv", cluster="two"'),
+    "Kubernetes": ('job="pods", namespace="one"', 'job="pods", namespace="two"'),
+}
+# A healthy cluster with every series that could silence an alert. Its addresses are those of the other one.
+NEIGHBOUR = (
+    running(*"abcd")
+    | replica("b", 2)
+    | leader("b", "abcd", backup_time_seconds=10**9, backup_age_seconds=1)
+    | leader("b", archive_time_seconds=10**9, archive_age_seconds=1)
+    | proxy(up=1, shardkv_proxy_ready=1)
+)
+needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
+
+
+def relabel(series, labels):
+    """Replace the job's name. A static target that has never replied needs the label `app` of our files."""
+
+    def replace(name):
+        app = "shardkv-proxy" if "shardkv-proxy" in name else "shardkv"
+        has_app = series[name] == "0x200" and name.startswith("up{") and "host=" not in name
+        return name.replace(f'job="{app}"', labels + (f', app="{app}"' if has_app else ""))
+
+    return {replace(name): values for name, values in series.items()}
+
+
+def firing(labels, alerts):
+    """A check that exactly these alerts fire with these labels, and none with others."""
+    samples = [f'{{alertname="Shardkv{name}", {labels}}}' for name in alerts.split()]
+    kept = ", job, namespace, cluster" if labels else ""
+    return f'group by (alertname{kept}) (ALERTS{{alertstate="firing"}})', dict.fromkeys(samples, 1)
+
+
+def run_promtool(directory, cases, rule_files=(ALERTS,), at="150m"):
+    """Each case has its series, and pairs of a query and the expected samples."""
     tests = [
         {
-            "name": case,
             "interval": "1m",
             "input_series": [{"series": name, "values": values} for name, values in series.items()],
             "promql_expr_test": [
                 {
-                    "expr": f'group by (alertname) (ALERTS{{alertstate="firing"}}) # {case}',
-                    "eval_time": "150m",
-                    "exp_samples": [
-                        {"labels": f'{{alertname="Shardkv{name}"}}', "value": 1} for name in alerts.split()
-                    ],
+                    "expr": f"{query} # {case}",
+                    "eval_time": at,
+                    "exp_samples": [{"labels": labels, "value": value} for labels, value in samples.items()],
                 }
+                for query, samples in checks
             ],
         }
-        for case, (series, alerts) in CASES.items()
+        for case, (series, *checks) in cases.items()
     ]
-    file = tmp_path / "test.yml"
-    file.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "evaluation_interval": "5m", "tests": tests}))
+    file = directory / "test.yml"
+    rule_files = list(map(str, rule_files))
+    file.write_text(json.dumps({"rule_files": rule_files, "evaluation_interval": "5m", "tests": tests}))
     done = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_every_alert_has_a_case() -> None:
+    rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
+    tested = {f"Shardkv{name}" for _, alerts in CASES.values() for name in alerts.split()}
+    assert tested == {rule["alert"] for rule in rules if "alert" in rule}
+
+
+def test_every_aggregation_and_join_keeps_the_labels_of_the_cluster() -> None:
+    """The exceptions belong to ShardkvNoMetrics, which looks beyond one cluster on purpose."""
+    rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
+    text = " ".join(rule["expr"] for rule in rules)
+    lists = re.findall(r"\b(?:by|on) \((.*?)\)", text)
+    assert [each for each in lists if not each.startswith("job, namespace, cluster")] == [
+        "namespace, instance",
+        "",
+    ]
+    assert not re.search(r"\b(sum|min|max|avg|count|group) ?\(", text)
+
+
+@pytest.mark.processes
+@needs_promtool
+def test_exactly_the_fitting_alerts_fire(tmp_path: Path) -> None:
+    run_promtool(tmp_path, {case: (series, firing("", alerts)) for case, (series, alerts) in CASES.items()})
+
+
+@pytest.mark.processes
+@needs_promtool
+def test_healthy_clusters_that_differ_in_one_label_change_no_alert(tmp_path: Path) -> None:
+    ours, others = 'job="one", namespace="one", cluster="one"', {}
+    for label in ("job", "namespace", "cluster"):
+        others |= relabel(NEIGHBOUR, ours.replace(f'{label}="one"', f'{label}="two"'))
+    cases = {
+        case: (relabel(series, ours) | others, firing(ours, alerts))
+        for case, (series, alerts) in CASES.items()
+        if series  # Nothing shows that a cluster exists which has never had a target.
+    }
+    run_promtool(tmp_path, cases)
+
+
+@pytest.mark.processes
+@needs_promtool
+def test_targets_are_recognized_and_missed_in_a_job_of_any_name(tmp_path: Path) -> None:
+    ours, theirs = LAYOUTS["one job"]
+    cluster = relabel(by_hand(running("e") | leader("e")) | proxy(up=1, shardkv_proxy_ready=1), ours)
+    vanished = dict.fromkeys(cluster, "1x20 stale")
+    stopped = vanished | {name: "1x20 0x180" for name in cluster if name.startswith("up{")}
+    neighbour = relabel(NEIGHBOUR, theirs)
+    renamed = {name.replace('"one"', '"new"'): "_x21 1x180" for name in cluster}
+    pod = 'job="pods", namespace="one"'
+    cases = {
+        "all processes have stopped": (stopped | neighbour, firing(ours, "NoMetrics ReplicaDown ProxyDown")),
+        "all targets have vanished": (vanished | neighbour, firing(ours, "NoMetrics")),
+        "the cluster has got another name": (vanished | renamed, firing("", "")),
+        "another program is down": (
+            neighbour | {f'up{{{theirs}, instance="db:9187"}}': "0x200"},
+            firing("", ""),
+        ),
+    }
+    for file in sorted(ALERTS.parent.glob("kubernetes*/*.yaml")):
+        for app in re.findall(
+            r"(?m)^      labels: {app: (.+)}\n      annotations: {prometheus", file.read_text()
+        ):
+            series = neighbour | {f'up{{{pod}, app="{app}", instance="10.1.0.1:7600"}}': "0x200"}
+            cases[f"{app} has never started"] = series, firing(pod, "NoMetrics ReplicaDown")
+    assert len(cases) == 6
+    run_promtool(tmp_path, cases)
+
+
+@pytest.mark.processes
+@needs_promtool
+def test_a_second_cluster_changes_no_panel_of_the_dashboard(tmp_path: Path) -> None:
+    dashboard = json.loads(ALERTS.with_name("grafana.json").read_text())
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
+    metrics = set(re.findall(r"\b(?:shardkv|process)_\w+", " ".join(queries)))
+    variables = [variable["name"] for variable in dashboard["templating"]["list"]][1:]
+
+    def series_of(labels):
+        series = {}
+        for name in metrics:
+            for bucket in (', le="1"', ', le="+Inf"') if name.endswith("_bucket") else ("",):
+                is_counter = name.endswith(("_total", "_count", "_bucket"))
+                series[f'{name}{{{labels}, instance="a"{bucket}}}'] = "0+1x10" if is_counter else "1x10"
+        return series
+
+    cases = {}
+    for layout, (ours, theirs) in LAYOUTS.items():
+        chosen = dict.fromkeys(variables, "") | dict(re.findall(r'(\w+)="(\w+)"', ours))
+        # promtool has one sample a minute, and a rate needs two.
+        filled = [Template(query).substitute(chosen).replace("[1m]", "[5m]") for query in queries]
+        cases[f"{layout}: ours"] = series_of(ours), *[(f"count({each})", {"{}": 1}) for each in filled]
+        cases[f"{layout}: theirs"] = series_of(theirs), *[(each, {}) for each in filled]
+    run_promtool(tmp_path, cases, rule_files=(), at="10m")

@@ -38,7 +38,8 @@ def monitoring(file: str, controllers: str | None, output: str) -> None:
     """
     text = (files("shardkv") / "deploy" / FILES[file]).read_text(encoding="utf-8")
     if file == "prometheus" and controllers is not None:
-        urls = "".join(map(_url_line, find_controllers(controllers)))
+        addresses = find_controllers(controllers)
+        urls = "".join(_url_line(address, cluster=addresses[0]) for address in addresses)
         # Replace the block of example URLs. A function keeps `re` from interpreting backslashes in `urls`.
         text = re.sub(r"(?m)(^ +- url: .*\n)+", lambda _: urls, text)
     if output == "json":
@@ -47,8 +48,8 @@ def monitoring(file: str, controllers: str | None, output: str) -> None:
         click.echo(text, nl=False)
 
 
-def _url_line(address: str) -> str:
+def _url_line(address: str, cluster: str) -> str:
     """The Prometheus configuration for a node, which lists its targets at the port after its own."""
     host, _, _ = address.rpartition(":")  # Unlike `split_address`, this keeps the brackets of an IPv6 address.
     _, port = split_address(address)
-    return f"      - url: http://{host}:{port + 1}/targets\n"
+    return f"      - url: http://{host}:{port + 1}/targets#{cluster}\n"
