@@ -16,6 +16,7 @@ class LoginClerk(InterceptingClerk):
     acts_for: Login | None = None  # None stands for the clients without a login.
     verified_at = -inf  # When the cluster last accepted the login.
     accepted_in = 0  # The number of the check that did so.
+    may_write_until = -inf  # Until this time, `Logins.check_may_write` reuses its last result.
     needs_check = True  # The login has never been verified, or there are signs that it has become invalid.
     is_rejected = False  # The cluster has rejected the login. This is final, and the clerk is closed soon.
 

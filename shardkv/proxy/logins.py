@@ -23,7 +23,7 @@ from math import inf
 from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from shardkv.client.errors import ShardKVError
+from shardkv.client.errors import PermissionDenied, ShardKVError
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.limits import FRESH_SECONDS
 from shardkv.proxy.clerk import LoginClerk
@@ -49,7 +49,7 @@ class LoginOptions:
     max_idle: int = 2048
     # Besides one connection to each group, a clerk has about this many to nodes and controllers.
     further_connections: int = 3
-    # The finding that access control is on or off is reused for this long.
+    # The finding that access control is on or off, or that a user may write, is reused for this long.
     cache_seconds: float = 1.0
     # A wrong token is rejected for this long without a check, which costs the cluster two handshakes.
     rejection_seconds: float = 5.0
@@ -100,6 +100,7 @@ class Logins(Generic[C]):
         self._grace_timers: dict[C, asyncio.TimerHandle] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._locks = WeakValueDictionary[Login | None, asyncio.Lock]()  # A login has one check at a time.
+        self._write_locks = WeakValueDictionary[Login | None, asyncio.Lock]()  # Those of `check_may_write`.
         self._checks_begun = 0  # Checks are numbered from 1, in the order in which they begin.
         self._check_slots = asyncio.Semaphore(OPTIONS.max_checks)
         self._limits = Limits()
@@ -216,6 +217,20 @@ class Logins(Generic[C]):
             async with asyncio.timeout(timeout):
                 await self._check(login)
         return self._is_accepted_since(login, checks_before)
+
+    async def check_may_write(self, clerk: C) -> None:
+        """Raise PermissionDenied if a server denies all writes of the login.
+
+        This is for a command that may end without a write. The groups check each real write in any case.
+        """
+        async with self._write_locks.setdefault(clerk.acts_for, asyncio.Lock()):
+            if self._loop.time() < clerk.may_write_until or clerk not in self._dialers:
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(OPTIONS.recheck_seconds, clerk.timeout / 4)):
+                    if denial := await self._probe.write_denial(self._dialers[clerk]):
+                        raise PermissionDenied(denial)
+            clerk.may_write_until = self._loop.time() + OPTIONS.cache_seconds
 
     async def _check(self, login: Login | None) -> None:
         """All callers that wait for a running check share the next one."""

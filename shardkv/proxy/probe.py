@@ -58,17 +58,24 @@ class ClusterProbe:
 
     async def ask(self, dialer: Dialer) -> Verdict:
         """Return the first verdict of any server on the dialer's login."""
-        request = addresses_request().SerializeToString()
+        result = await self._first_result(dialer, "ctl.changes", addresses_request().SerializeToString())
+        return Verdict.UNKNOWN if result is None else VERDICTS[result.code]
+
+    async def write_denial(self, dialer: Dialer) -> str:
+        """Send an empty write, and return why it is denied, or "" if no server denies it."""
+        result = await self._first_result(dialer, "kv.write", b"")
+        return result.rejection.text if result and result.code is Code.DENIED else ""
+
+    async def _first_result(self, dialer: Dialer, method: str, request: bytes) -> CallResult | None:
         waves = self._waves()
         attempts: set[asyncio.Task[CallResult]] = set()
         try:
             for wave in waves:
                 for address in wave:
-                    call = call_once(dialer, address, "ctl.changes", request, CALL_SECONDS)
+                    call = call_once(dialer, address, method, request, CALL_SECONDS)
                     attempts.add(asyncio.create_task(call))
-                verdict = await self._await_verdict(attempts, HEDGE_SECONDS)
-                if verdict is not Verdict.UNKNOWN:
-                    return verdict
+                if result := await self._await_verdict(attempts, HEDGE_SECONDS):
+                    return result
             return await self._await_verdict(attempts, None)
         finally:
             cancel(*attempts)
@@ -93,7 +100,9 @@ class ClusterProbe:
         )
         return [wave for wave in waves if wave]
 
-    async def _await_verdict(self, attempts: set[asyncio.Task[CallResult]], timeout: float | None) -> Verdict:
+    async def _await_verdict(
+        self, attempts: set[asyncio.Task[CallResult]], timeout: float | None
+    ) -> CallResult | None:
         """Remove attempts as they end, until one has a verdict, or none ends for `timeout` seconds."""
         while attempts:
             done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
@@ -104,9 +113,9 @@ class ClusterProbe:
             result = attempt.result()
             if result.code in VERDICTS:
                 self._last_replier = result.address
-                return VERDICTS[result.code]
+                return result
             self.failure = result.reason
-        return Verdict.UNKNOWN
+        return None
 
 
 class Readiness:

@@ -437,7 +437,7 @@ class Connection(asyncio.Protocol):
         if units:
             self._commands.extendleft(reversed(taken))
             self._run, self._taken = None, []
-            self._mixed_count = sum(unit.command_count for unit in units)
+            self._mixed_count = sum(len(unit.commands) for unit in units)
             self._set_deadline(NO_GROUPS)
             self._spawn(self._run_mixed(session.clerk, units))
         return bool(units)

@@ -67,6 +67,9 @@ COMMANDS: dict[bytes, tuple[int, int, WorkBuilder]] = {
     b"EVAL": (2, ANY_NUMBER, scripts.evaluate),
     b"EVALSHA": (2, ANY_NUMBER, scripts.evaluate_loaded),
 }
+# As with Redis's ACLs, a read-only user is denied all other commands, whatever they would find.
+READS = b"GET STRLEN GETRANGE MGET TTL PTTL EXPIRETIME PEXPIRETIME TYPE EXISTS TOUCH DBSIZE KEYS SCAN".split()
+WRITES = frozenset(COMMANDS).difference(READS)
 
 
 def work_of(command: Command, prefix: bytes) -> Work:  # Hot path: runs per command.

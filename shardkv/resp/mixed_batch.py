@@ -51,11 +51,11 @@ class Unit(NamedTuple):
 
     work: TransactionalWork
     footprint: Footprint
-    command_count: int
+    commands: list[Command]
 
     def outcomes(self, outcome: Outcome) -> list[Outcome]:
         """The outcome of each command, given that of the work."""
-        return [outcome] if self.command_count == 1 else [OK, *[QUEUED] * (self.command_count - 2), outcome]
+        return [outcome] if len(self.commands) == 1 else [OK, *[QUEUED] * (len(self.commands) - 2), outcome]
 
 
 class MixedBatches:
@@ -85,7 +85,7 @@ class MixedBatches:
                 overwritten |= unit.footprint.keys
             units.append(unit)
         if len(units) < MIN_UNITS:  # Otherwise each of these commands would plan the others again.
-            self.paused_commands = sum(unit.command_count for unit in units)
+            self.paused_commands = sum(len(unit.commands) for unit in units)
         return units if len(units) >= min_units else []
 
     def _unit_of(self, span: list[Command]) -> Unit | None:  # Hot path: runs per command.
@@ -105,7 +105,7 @@ class MixedBatches:
                 work = work_of(command, session.prefix)
         except (CommandError, ShardKVError):
             return None
-        return None if isinstance(work, RangeWork) else Unit(work, footprint_of([work]), len(span))
+        return None if isinstance(work, RangeWork) else Unit(work, footprint_of([work]), span)
 
     async def run(self, clerk: ProxyClerk, units: list[Unit]) -> tuple[list[Outcome], Exception | None]:
         """Do any number of the first units. Returns the outcome of each, and the error of the transaction."""
@@ -139,9 +139,10 @@ class MixedBatches:
             await clerk.check_unread_groups(executor.written_keys(), executor.read_keys())
             await executor.flush()
 
-        command_count = sum(unit.command_count for unit in units)
+        command_count = sum(len(unit.commands) for unit in units)
         clerk.batched_commands += command_count
         try:
+            await self._session.check_permission(clerk, (each for unit in units for each in unit.commands))
             await clerk.run_attempts(attempt, (), ATTEMPTS_WITH_TURNS if may_take_turns else 1)
         except (CommandError, ShardKVError) as error:
             if isinstance(error, CommandError):  # It has read too much, or its replies have no room.

@@ -13,7 +13,7 @@ A second key has a digest of the commands, so that another transaction with the 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Iterator
 from hashlib import blake2b
 
 from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError, ValueTooLarge
@@ -117,6 +117,9 @@ class MultiQueue:
         if name in self._excluded or isinstance(work := work_of(command, prefix), RangeWork):
             raise CommandError(f"ERR {name.decode()} cannot be a part of a transaction")
         return work
+
+    def commands(self) -> Iterator[Command]:
+        return (command for command, _ in self._commands)
 
     def keys(self) -> set[bytes]:
         """The keys of the queued commands. Raises CommandError."""

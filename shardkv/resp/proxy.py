@@ -94,6 +94,9 @@ class RedisProxy(Proxy[ProxyClerk]):
         """Whether a server accepts the clerk's login now."""
         return await self._logins.confirm(clerk.acts_for)
 
+    async def check_may_write(self, clerk: ProxyClerk) -> None:
+        await self._logins.check_may_write(clerk)
+
     async def log_in(self, name: bytes, token: bytes) -> ProxyClerk | None:
         """The clerk of this user, which the caller must release, or None if the name or token is wrong."""
         try:

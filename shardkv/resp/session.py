@@ -5,7 +5,7 @@ A client may use the cluster once it has logged in, or at once if the cluster ne
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol
 
 from shardkv.client.errors import ShardKVError
@@ -18,7 +18,7 @@ from shardkv.resp.commands.expiration import current_time
 from shardkv.resp.commands.keyspace import RangeWork, count_keys
 from shardkv.resp.commands.scripts import is_loaded, load
 from shardkv.resp.commands.unsupported import wrong_argument_count
-from shardkv.resp.dispatch import ANY_NUMBER, COMMANDS, Work, work_of
+from shardkv.resp.dispatch import ANY_NUMBER, COMMANDS, WRITES, Work, work_of
 from shardkv.resp.info import REDIS_VERSION, Statistics, format_info
 from shardkv.resp.multi import STRING_OVERHEAD_BYTES, MultiQueue
 from shardkv.resp.parser import Command
@@ -57,6 +57,8 @@ class SessionHost(Protocol):
     async def machine_denial(self, inbound: Inbound) -> str: ...
 
     async def confirm(self, clerk: ProxyClerk) -> bool: ...
+
+    async def check_may_write(self, clerk: ProxyClerk) -> None: ...
 
     async def log_in(self, name: bytes, token: bytes) -> ProxyClerk | None: ...
 
@@ -166,8 +168,14 @@ class Session:
                 raise wrong_argument_count(name)
             return await handler(self, arguments)
         clerk = self._require_clerk()
+        await self.check_permission(clerk, [command])
         work = work or work_of(command, self.prefix)
         return await clerk.do(self.watched.observed(work, self.prefix))
+
+    async def check_permission(self, clerk: ProxyClerk, commands: Iterable[Command]) -> None:
+        """Raise PermissionDenied if one of the commands is a write, and the user may only read."""
+        if self.has_login and any(command[0].upper() in WRITES for command in commands):
+            await self._proxy.check_may_write(clerk)
 
     def groups_of(self, command: Command, queue: MultiQueue | None) -> Groups:
         """The groups that a command needs, given the open transaction. All ranges count as one group."""
@@ -339,7 +347,9 @@ class Session:
             raise CommandError("ERR EXEC without MULTI")
         expected = None if self.watched.has_seen_change else self.watched.expected
         try:
-            return await self.queue.execute(self._require_clerk(), expected, self.version)
+            clerk = self._require_clerk()
+            await self.check_permission(clerk, self.queue.commands())
+            return await self.queue.execute(clerk, expected, self.version)
         finally:
             self._end_transaction()
 

@@ -66,9 +66,15 @@ class Caller:
         self._redis, self._http = redis, http
 
     async def redis(self, *command):
+        return (await self.pipeline([command]))[0]
+
+    async def pipeline(self, commands):
+        self._redis[1].write(encode_commands(commands))
+        return [await self._read_reply() for _ in commands]
+
+    async def _read_reply(self):
         """The text of a bulk string, or else the first word of the reply."""
-        reader, writer = self._redis
-        writer.write(encode_commands([command]))
+        reader = self._redis[0]
         word = (await reader.readline()).split()[0].decode()
         if word.startswith("$") and word != "$-1":
             return (await reader.readexactly(int(word[1:]) + 2))[:-2].decode()
@@ -107,6 +113,43 @@ def test_other_machines_are_served_only_while_access_control_is_on(run):
             while await other.redis("GET", "k") != "-DENIED":
                 await asyncio.sleep(0.1)
             while await other.http("/v1/kv/k", login) != 403:
+                await asyncio.sleep(0.1)
+
+    run(scenario)
+
+
+# None of these would write, because the key `text` is permanent and no number, and `none` is absent.
+IDLE_WRITES = [
+    *("GETDEL none", "INCRBYFLOAT text 1", "SET none v XX", "SET text v NX GET", "PERSIST text", "GETEX text"),
+    *("GETEX none EX 9", "EXPIRE text 9 XX", "RENAME none a", "COPY none a", "MSETNX text v", "SET a b c"),
+    "EVALSHA 0 0",
+]
+
+
+def test_a_read_only_user_is_denied_writes_that_would_change_nothing(run, monkeypatch):
+    monkeypatch.setitem(vars(OPTIONS), "recheck_seconds", 30)
+    commands = [*map(str.split, IDLE_WRITES), ["SETRANGE", "text", 0, ""]]
+
+    async def scenario(site):
+        reader, writer = await site.connect(HERE), await site.connect(HERE)
+        logins = [
+            f"{role}:" + await site.admin(f"user add {role} --role {role}")
+            for role in ("read-only", "read-write")
+        ]
+        await site.admin("access enable")
+        assert [await reader.redis("AUTH", logins[0]), await writer.redis("AUTH", logins[1])] == ["+OK"] * 2
+        assert await writer.redis("SET", "text", "abc") == "+OK"
+        for command in commands:
+            assert await reader.redis(*command) == "-NOPERM" != await writer.redis(*command), command
+            mixed = await reader.pipeline([["GET", "text"], command] * 8)
+            assert mixed == ["abc", "-NOPERM"] * 8, command
+        for command in commands[0], commands[-1]:
+            assert await reader.pipeline([["MULTI"], command, ["EXEC"]]) == ["+OK", "+QUEUED", "-NOPERM"]
+        assert await reader.pipeline([["MULTI"], ["TOUCH", "text"], ["EXEC"]]) == ["+OK", "+QUEUED", "*1"]
+
+        await site.admin("user set read-write --role read-only")
+        async with asyncio.timeout(30):
+            while await writer.redis("GETDEL", "none") != "-NOPERM":
                 await asyncio.sleep(0.1)
 
     run(scenario)

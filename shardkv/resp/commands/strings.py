@@ -133,10 +133,15 @@ def getdel(arguments: list[bytes], prefix: bytes) -> ReadModifyWrite:
     return ReadModifyWrite([key], run)
 
 
+def _unbatched(read: Step) -> MultiKeyWork:
+    """The work of a write command that only reads. A single step would skip `Session.check_permission`."""
+    return MultiKeyWork([read], lambda replies: replies[0])
+
+
 def getex(arguments: list[bytes], prefix: bytes) -> TransactionalWork:
     key, options = prefix + arguments[0], Options(arguments[1:], GETEX_OPTIONS)
     if not options.flags:
-        return get(key)
+        return _unbatched(get(key))
 
     async def run(tx: TransactionContext) -> Reply:
         value = await tx.get(key)
@@ -160,7 +165,7 @@ def setrange(arguments: list[bytes], prefix: bytes) -> TransactionalWork:
     if offset < 0:
         raise CommandError("ERR offset is out of range")
     if not patch:
-        return get(key, length)
+        return _unbatched(get(key, length))
 
     async def run(tx: TransactionContext) -> Reply:
         before = await tx.get(key) or b""

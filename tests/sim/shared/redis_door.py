@@ -152,15 +152,6 @@ class RedisDoor(Door):
         """A connection's calls end in the order of its commands, so even those of one pipeline must follow."""
         return call.is_write or call.name == "MULTI"
 
-    def end(self, call: Call, outcome: Outcome = DONE) -> None:
-        """caveats.md: a read-only user's write "can succeed if it finds nothing to change".
-
-        If it has changed something, no call explains that.
-        """
-        if outcome is DONE and not self.user.may_write:
-            call.operations = [each for each in call.operations if each.kind not in ("delete", "expire", "cas")]
-        super().end(call, outcome)
-
     def _draw(self, names: Sequence[str], keys: Sequence[bytes]) -> Command:
         return redis_commands.draw_command(self.rng.choice(names), keys, self.draws, self.rng)
 
@@ -220,8 +211,6 @@ class RedisDoor(Door):
             call.after = [earlier for earlier in calls[:number] if earlier.outcome is DONE]
             if isinstance(reply, str) and reply.startswith(NOT_A_COUNTER):
                 command.operations[0].result, reply = IMPOSSIBLE, None
-                # caveats.md: "`INCRBYFLOAT` can reject the stored value before it is denied."
-                call.has_only_read = call.name == "INCRBYFLOAT" or len(commands) >= MIN_UNITS
             elif outcome_of(reply) is DONE:
                 command.record(reply, call)
             self.end(call, outcome_of(reply))
