@@ -235,11 +235,16 @@ class Backend(KeyValueStoreBackend):
             self._send_callback(maybe_signature(request.chord, app=self.app), complete)
             outlast_outage(chord.finish, self.max_retries)
 
+    def on_chord_part_put_back(self, group_id: str, task_id: str) -> bool:
+        """Note that a buried member runs again, and return whether the chord can now complete."""
+        return self._chord(group_id).put_back(task_id)
+
     def _fail_provisionally(self, chord: Chord, request: Any, error: Exception) -> None:
         """Fail the callback, but keep the chord's state, so that the member's real result can complete it."""
         is_waiting = partial(chord.is_waiting_for, str(request.id), request.group_index)
         if not outlast_outage(is_waiting, self.max_retries):
             return
+        outlast_outage(partial(chord.bury, str(request.id)), self.max_retries)
         cause = error.__cause__ if isinstance(error, exceptions.ChordError) else error
         try:
             raise exceptions.ChordError(f"Dependency {request.id} raised {error!r}") from cause

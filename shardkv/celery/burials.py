@@ -7,6 +7,9 @@ dies between these steps, another worker repeats the first, so an error callback
 A buried job stays until it is put back or discarded. Its mark is a key that is named after its *position*, the
 last part of the job's key. Putting a job back changes its position, so a second burial is reported too.
 
+Putting a job back is an operation of the queue, which knows nothing of results. So the task has a key of its
+own, too, by which the worker that claims it again knows that it must delete the failures of the burial.
+
 A running task without `acks_late` has a start record instead of a job (`start_records.py`). If its worker's
 heartbeat stays missing, the same steps fail the task, and then replace the record by a marked buried job.
 """
@@ -18,7 +21,7 @@ import re
 import shlex
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -28,7 +31,7 @@ from celery import states
 from shardkv import LockTimeout
 from shardkv.celery import internals, messages
 from shardkv.celery.backend import Backend
-from shardkv.celery.errors import TaskBuried, WorkerUnreachable
+from shardkv.celery.errors import TaskBuried
 from shardkv.celery.internals import is_terminating
 from shardkv.celery.options import TUNING, BrokerOptions
 from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage
@@ -124,14 +127,13 @@ class Burials:
         entry = clerk.get_entry(key)
         if entry is None or clerk.get(self._store.key("workers", record.worker_id)) is not None:
             return
-        cause = WorkerUnreachable(f"worker {record.worker_id} has stopped its heartbeats")
-        has_ended = self._has_ended(entry.value, cause)
+        has_ended = self._has_ended(entry.value)
         if not has_ended:
             reason = (
                 "has lost its worker, and is not started again, because it has no acks_late and may have run. "
                 "If the worker was only unreachable, the task's own result will replace this one"
             )
-            self._fail(job_key, entry.value, reason, cause)
+            self._fail(job_key, entry.value, reason)
         if is_terminating():
             return
         atomic = clerk.atomic().expect_version(key, entry.version).delete(key)
@@ -140,7 +142,7 @@ class Burials:
             atomic.put(self._store.key("reported", record.queue_name, record.position), b"")
         atomic.commit()
 
-    def _has_ended(self, payload: bytes, cause: WorkerUnreachable) -> bool:
+    def _has_ended(self, payload: bytes) -> bool:
         """Whether the task has stored its result, but its worker was lost before it deleted the record.
 
         The worker may not have got to the task's chord either, in which case this fails the chord.
@@ -164,7 +166,6 @@ class Burials:
             error = TaskBuried(
                 f"task {task_id} has ended, but its worker was lost before it notified the chord"
             )
-            error.__cause__ = cause
             self._fail_chord(envelope, error)
         return True
 
@@ -180,7 +181,7 @@ class Burials:
         except Exception:  # One such task must not block the others.
             log.exception("cannot check the chord of task %s", messages.task_id(envelope))
 
-    def _fail(self, job_key: str, payload: bytes, reason: str, cause: Exception | None = None) -> None:
+    def _fail(self, job_key: str, payload: bytes, reason: str) -> None:
         envelope = messages.decode(payload)
         task_id = None if envelope is None else messages.task_id(envelope)
         if envelope is None or task_id is None:
@@ -189,7 +190,7 @@ class Burials:
         error = TaskBuried(
             f"task {task_id} {reason}. Its job stays buried, and `{_put_back_command(job_key)}` runs it again"
         )
-        error.__cause__ = cause
+        self._store.clerk.put(self._store.key("buried", task_id), b"", ttl=TUNING.chord_ttl_seconds)
         try:
             message = self._channel.Message(envelope, channel=self._channel)
             internals.fail_task(self._consumer, message, error)
@@ -198,6 +199,30 @@ class Burials:
         except Exception:  # One such job must not block the others.
             log.exception("the buried task %s fails without its callbacks, which cannot be run", task_id)
             self._app.backend.mark_as_failure(task_id, error)
+
+    def withdraw_failure(self, task_id: str, envelope: messages.Envelope) -> None:
+        """Make a task that was put back PENDING again, and also the tasks that have failed with it."""
+        try:
+            if internals.is_readable(self._app.backend):
+                message = self._channel.Message(envelope, channel=self._channel)
+                self._withdraw(internals.options_of(self._consumer, message))
+        except Exception:  # The task must run in any case.
+            log.exception("task %s was put back, but stays FAILURE until it has run", task_id)
+        self._store.clerk.delete(self._store.key("buried", task_id))
+
+    def _withdraw(self, options: Mapping[str, Any]) -> None:
+        """`options` are those of a task's signature. This visits the tasks to which Celery passes a failure."""
+        backend, task_id = self._app.backend, options.get("task_id")
+        if task_id and backend.get_state(task_id) == states.FAILURE:
+            backend.forget(task_id)
+        successors = list(options.get("chain") or ())
+        is_member = options.get("chord") and isinstance(backend, Backend)
+        if is_member and backend.on_chord_part_put_back(options["group_id"], str(task_id)):
+            successors.append(options["chord"])
+        for signature in successors:
+            self._withdraw(signature["options"])
+            if signature.get("subtask_type") == "chord":
+                self._withdraw(signature["kwargs"]["body"]["options"])
 
 
 def _put_back_command(job_key: str) -> str:

@@ -91,7 +91,7 @@ class Channel(virtual.Channel):
         self._routes = Routes(store)
         self._temporary: TemporaryQueues = connection.temporary_queues
         self._revocations = Revocations(store, options.revocation_ttl)
-        self._tasks = TaskQueues(store, options, self._revocations, inbox)
+        self._tasks = TaskQueues(store, options, inbox)
         self._background = BackgroundPublisher(store)
         # The functions that end a consumer, by its tag.
         self._stops: dict[str, list[Callable[[], object]]] = {}

@@ -8,6 +8,7 @@ These keys lie below chords/GROUP/:
     size                the number of members, which Celery sets before it sends the last one
     members/INDEX/TASK  the outcome of a member
     added/TASK          a member that `add_to_chord` has added later
+    buried/TASK         a member whose burial has failed the callback, until it is put back
     count               the number of keys in members/, minus the number in added/
     header              the shape of the header, only if that has nested groups
     sender              the member that sends the callback
@@ -74,6 +75,14 @@ class Chord:
             count = int(values[count_key] or 0)
             size = int(values[size_key] or 0)
         return size > 0 and count == size
+
+    def bury(self, task_id: str) -> None:
+        self._clerk.put(self._key("buried", task_id), b"", ttl=self._ttl)
+
+    def put_back(self, task_id: str) -> bool:
+        """Return whether the member was buried, and no other one still is."""
+        was_buried = self._clerk.delete(self._key("buried", task_id))
+        return was_buried and not self._clerk.count(prefix=self._key("buried", ""))
 
     def is_waiting_for(self, task_id: str, index: int | None) -> bool:
         """Whether the member has yet to record its outcome, or some member has yet to send the callback."""

@@ -34,10 +34,6 @@ class RetriesEnded(BaseException):
     """
 
 
-class WorkerUnreachable(Exception):
-    """The cause of a TaskBuried whose worker has stopped its heartbeats. It is dead, paused or partitioned."""
-
-
 class TaskBuried(Exception):
     """The result of a task that has used up its attempts, or that had no `acks_late` and has lost its worker.
 
@@ -46,11 +42,8 @@ class TaskBuried(Exception):
 
 
 def is_provisional(error: object) -> bool:
-    """Whether this error, or its cause, has failed a task whose worker may yet return with the real result."""
-    errors = error, getattr(error, "__cause__", None)
-    return any(
-        isinstance(each, TaskBuried) and isinstance(each.__cause__, WorkerUnreachable) for each in errors
-    )
+    """Whether this error, or its cause, is a burial. The task may yet be put back, or its worker may return."""
+    return isinstance(error, TaskBuried) or isinstance(getattr(error, "__cause__", None), TaskBuried)
 
 
 def too_large(what: str, cause: ValueTooLarge) -> TooLarge:

@@ -203,6 +203,12 @@ def context_of(consumer: Any, message: Any) -> Any:
     return _request_of(consumer, message)._context
 
 
+def options_of(consumer: Any, message: Any) -> dict[str, Any]:
+    """Return the message's place in a workflow. Assumes that a signature's options have these names."""
+    context = context_of(consumer, message)
+    return {"task_id": context.id, "group_id": context.group, "chain": context.chain, "chord": context.chord}
+
+
 def task_name(app: Any, message: Any) -> str:
     """Assumes that version 1 of Celery's protocol has the name in the body. Decoding may raise any error."""
     message.accept = prepare_accept_content(app.conf.accept_content)

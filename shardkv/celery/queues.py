@@ -38,7 +38,6 @@ from shardkv.celery.messages import Envelope
 from shardkv.celery.options import MAX_ATTEMPTS, MAX_TTL_SECONDS, TUNING, BrokerOptions
 from shardkv.celery.outbox import Outbox
 from shardkv.celery.prefetch import Prefetch
-from shardkv.celery.revocations import Revocations
 from shardkv.celery.settlements import HeldJob, Outcome, Settlement, send_settlements
 from shardkv.celery.start_records import StartRecord, StartRecords
 from shardkv.celery.starts import Start, put_again, send_starts
@@ -59,10 +58,9 @@ class Consumer:
 
 
 class TaskQueues:
-    def __init__(self, store: Store, options: BrokerOptions, revocations: Revocations, inbox: Inbox) -> None:
+    def __init__(self, store: Store, options: BrokerOptions, inbox: Inbox) -> None:
         self._store = store
         self._options = options
-        self._revocations = revocations
         self._inbox = inbox
         self._queues: dict[str, Queue[bytes]] = {}
         self._prefetch = Prefetch()
@@ -77,6 +75,8 @@ class TaskQueues:
         self._next_sweep = 0.0  # When a batch with starts deletes the ended records of the other queues too.
         # This hook sees each delivery, and may put it off until its start is committed (`strategies.py`).
         self.defer: Callable[[Envelope, HeldJob, Callable[[], None]], bool] = lambda *_: False
+        # This hook sees each task that was buried and is claimed again, before its delivery (`burials.py`).
+        self.on_put_back: Callable[[str, Envelope], None] = lambda *_: None
         self.records = StartRecords(store)  # A worker's step replaces them with its own.
         self._queue_options = options
 
@@ -283,7 +283,7 @@ class TaskQueues:
         try:
             if self._counts_starts:
                 envelopes = self._bury_exhausted(name, jobs, envelopes)
-            revoked = self._revoked_among(envelopes)
+            revoked = self._read_task_keys(envelopes)
         except BaseException:
             for envelope in envelopes:
                 self.settle(envelope["properties"]["delivery_tag"], Outcome.RELEASE)
@@ -326,9 +326,19 @@ class TaskQueues:
                 remaining.append(envelope)
         return remaining
 
-    def _revoked_among(self, envelopes: list[Envelope]) -> set[str]:
-        task_ids = [messages.task_id(envelope) for envelope in envelopes]
-        return self._revocations.among(filter(None, task_ids))
+    def _read_task_keys(self, envelopes: list[Envelope]) -> set[str]:
+        """Report the tasks that were put back, and return the ids of the revoked ones, with one round trip."""
+        tasks, key = (
+            {task_id: each for each in envelopes if (task_id := messages.task_id(each))},
+            self._store.key,
+        )
+        found = self._store.clerk.multi_get(
+            [key(kind, each) for each in tasks for kind in ("revoked", "buried")]
+        )
+        for task_id, envelope in tasks.items():
+            if found[key("buried", task_id)] is not None:
+                self.on_put_back(task_id, envelope)
+        return {task_id for task_id in tasks if found[key("revoked", task_id)] is not None}
 
     # ---- The thread that drains the connection's events
 

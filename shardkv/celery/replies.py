@@ -22,7 +22,6 @@ from shardkv.celery.local_consumers import local_consumers
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import TUNING, BrokerOptions
 from shardkv.celery.queues import TaskQueues
-from shardkv.celery.revocations import Revocations
 from shardkv.celery.store import Store
 
 PREFETCH_LIMIT = 2 * TUNING.max_batch  # One batch is claimed while the caller reads the previous one.
@@ -80,7 +79,7 @@ class _Session:
         self._local = local_consumers(store, name)
         self._local.superseded.set()
         self._local.superseded = self.hurry
-        self._queues = TaskQueues(store, options, Revocations(store, options.revocation_ttl), self.inbox)
+        self._queues = TaskQueues(store, options, self.inbox)
         self._queues.set_prefetch_limit(PREFETCH_LIMIT)
         self._stop_claiming = self._queues.consume(name, callback, no_ack=True)
         threading.Thread(target=self._close_when_idle, name="shardkv-celery-replies", daemon=True).start()

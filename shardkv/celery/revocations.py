@@ -45,9 +45,3 @@ class Revocations:
             delay = delays[key]
             seconds_until_due = 0 if delay is None else min(delay.ttl or 0, MAX_DELAY_SECONDS)
             batch.put(self._store.key("revoked", task_id), b"", ttl=seconds_until_due + self._ttl)
-
-    def among(self, task_ids: Iterable[str]) -> set[str]:
-        """Return those of the tasks that are revoked."""
-        keys = {task_id: self._store.key("revoked", task_id) for task_id in task_ids}
-        found = self._store.clerk.multi_get(keys.values())
-        return {task_id for task_id, key in keys.items() if found[key] is not None}

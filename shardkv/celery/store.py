@@ -14,6 +14,7 @@ The URL is that of `ShardClerk.from_url`, with the further option `prefix`. With
     delayed/TASK                    a task with a distant ETA; it expires at that time
     attempts/QUEUE/JOB              the number of failures of a redelivered task, with a TTL
     reported/QUEUE/POSITION         marks a buried job whose failure has been reported
+    buried/TASK                     marks its task until a worker claims it again, with a TTL
     burials/QUEUE                   the lock of the worker that is failing the queue's buried tasks
     results/TASK, groups/GROUP      results, until `result_expires`
     chords/GROUP/…                  the state of a chord, with a TTL

@@ -80,6 +80,7 @@ class WorkerStep(bootsteps.StartStopStep):
 
         self._dispatch_check = consumer.timer.call_repeatedly(DISPATCH_CHECK_SECONDS, check_waiting_tasks)
         burials = Burials(transport.store, transport.options, consumer, consumer.task_consumer.channel)
+        tasks.on_put_back = burials.withdraw_failure
         interval = transport.options.claim_ttl * BURIAL_CHECK_SHARE
         arguments = burials, consumer.task_consumer, interval, self._stopped
         threading.Thread(

@@ -56,13 +56,16 @@ def connection(app):
 
 @pytest.fixture
 def fail(monkeypatch):
-    """`fail(owner, name, error, times)` makes a method raise, and returns a list of the failures."""
+    """`fail(owner, name, error, times)` makes a method raise, and returns a list of the failures.
 
-    def make_fail(owner, name, error, times=1):
-        original, failures = getattr(owner, name), []
+    The first `after` calls succeed.
+    """
+
+    def make_fail(owner, name, error, times=1, after=0):
+        original, failures, calls = getattr(owner, name), [], count()
 
         def method(*arguments, **options):
-            if len(failures) < times:
+            if next(calls) >= after and len(failures) < times:
                 failures.append(error)
                 raise error
             return original(*arguments, **options)

@@ -143,6 +143,70 @@ def test_a_buried_task_fails_its_chain_and_its_chord(app, burials):
     assert isinstance(result.get(0, propagate=False), ChordError | TaskBuried)
 
 
+@pytest.mark.parametrize("is_chained", [False, True])
+def test_a_chord_is_pending_and_completes_once_all_its_buried_members_are_put_back(
+    app, burials, consumer, clerk, is_chained
+):
+    echo, queue = app.tasks["echo"], clerk.queue("celery/queues/celery")
+    members = [echo.s(n) | echo.s() if is_chained else echo.s(n) for n in (1, 2)]
+    result = chord(members, echo.s(), app=app)()
+    with app.connection() as connection:
+        receiver = Receiver(connection, "celery")
+        for _ in range(4):
+            receiver.next().requeue()
+    burials.fail_buried_tasks("celery")
+    ids = [*(member.id for member in result.parent.results), result.id]
+    assert [app.AsyncResult(each).state for each in ids] == ["FAILURE"] * 3
+
+    receiver = Receiver(consumer.connection, "celery")
+    receiver.channel.task_queues.on_put_back = burials.withdraw_failure
+    messages = []
+    for job, failures in zip(list(queue.buried()), (2, 0), strict=True):
+        queue.put_back(job)
+        messages.append(receiver.next())
+        assert [app.AsyncResult(each).state for each in ids].count("FAILURE") == failures
+        assert app.AsyncResult(messages[-1].headers["id"]).state == "PENDING"
+    assert not keys(clerk, "buried/")
+    for _ in range(3 + 2 * is_chained):
+        Request(messages.pop() if messages else receiver.next(), app=app).execute()
+    assert app.AsyncResult(result.id).get(0) == [1, 2]
+
+
+def test_a_worker_withdraws_the_failure_of_a_chord_that_follows_the_task(app, burials, consumer, clerk):
+    echo, queue = app.tasks["echo"], clerk.queue("celery/queues/celery")
+    result = (echo.s(1) | chord([echo.s(), echo.s()], echo.s(), app=app)).delay()
+    bury(app)
+    burials.fail_buried_tasks("celery")
+    queue.put_back(*queue.buried())
+    step = WorkerStep(consumer)
+    step.start(consumer)
+    try:
+        consumer.task_consumer.consume()
+        until(lambda: not keys(clerk, "buried/"))
+        assert not keys(clerk, "results/") and result.state == "PENDING"
+    finally:
+        step.shutdown(consumer)
+
+
+def test_a_task_that_is_put_back_keeps_a_success_and_runs_if_the_backend_fails(
+    app, burials, consumer, clerk, fail
+):
+    queue = clerk.queue("celery/queues/celery")
+    results = [app.tasks["add"].delay(1, 2), None]
+    bury(app)
+    results[1] = app.tasks["add"].delay(1, 2)
+    bury(app, total=2)
+    burials.fail_buried_tasks("celery")
+    app.backend.mark_as_done(results[0].id, 3)
+    fail(type(app.backend), "forget", ValueError("broken"))
+    receiver = Receiver(consumer.connection, "celery")
+    receiver.channel.task_queues.on_put_back = burials.withdraw_failure
+    for job in list(queue.buried()):
+        queue.put_back(job)
+        receiver.next()
+    assert [result.state for result in results] == ["SUCCESS", "FAILURE"]
+
+
 def test_an_unknown_task_fails_too_and_another_message_is_only_marked(app, burials, connection, clerk):
     result = app.send_task("unknown")
     bury(app)
@@ -174,7 +238,7 @@ def test_each_burial_is_reported_once_and_its_mark_ends_with_it(app, burials, co
     app.tasks["add"].delay(1, 2)
     for count, remove in enumerate([queue.put_back, queue.discard], 1):
         bury(app)
-        failures = fail(ShardClerk, "put", Unavailable("down"))
+        failures = fail(ShardClerk, "put", Unavailable("down"), after=1)  # The second put is the mark.
         for _ in range(2):
             burials.fail_buried_tasks("celery")
         assert failures and consumer.event_dispatcher.send.call_count == count
