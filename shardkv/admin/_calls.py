@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -34,6 +35,13 @@ from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change, ShardId
+
+ARGUMENTS = {
+    "--wait": "wait=True",
+    "--force": "force=True",
+    "--timeout": "timeout",
+    "--controllers": "controllers",
+}
 
 
 async def _reach_controllers(session: Session, timeout: float) -> None:
@@ -69,6 +77,11 @@ async def set_pinned(shard: ShardId, pinned: bool, session: Session, timeout: fl
     await session.controller.admin(pb.AdminRequest(pin=pb.Pin(shard=shard, pinned=pinned)), timeout)
 
 
+def with_argument_names(text: str) -> str:
+    """Name our arguments in place of a command's options. A whole command in backticks keeps its own."""
+    return re.sub(r"`.*?`|(?<= )--[a-z-]+", lambda found: ARGUMENTS.get(found[0], found[0]), text)
+
+
 def _ignore(progress: object) -> None:
     """A program gets no reports of progress."""
 
@@ -84,6 +97,8 @@ class ChangeCall:
     dry_run: bool
 
     def __post_init__(self) -> None:
+        if self.wait_timeout is not None and not self.wait:
+            raise ValueError("wait_timeout has no effect without wait=True")
         self._wait_seconds = WAIT_SECONDS if self.wait_timeout is None else check_seconds(self.wait_timeout)
         self._warnings: list[str] = []
 
@@ -101,7 +116,7 @@ class ChangeCall:
         try:
             return await self._finish(session, timeout, before, num)
         except Failed as error:
-            raise MapChangeUnfinished(str(error), num) from None
+            raise MapChangeUnfinished(with_argument_names(str(error)), num) from None
         except (AccessDenied, AdminRefused, BadQuery, ControllerUnavailable) as error:
             raise MapChangeUnfinished(f"configuration {num} is made, but {error}", num) from None
 
@@ -140,4 +155,5 @@ class ChangeCall:
                 source, target = (group.gid if group else 0 for group in (move.source, move.target))
                 size = sizes.get((change.num, move.shard))
                 moves.append(ShardMove(move.shard, move.start, move.end, source, target, size))
-        return MapChange(num, changed, tuple(moves), tuple(new_shards), tuple(self._warnings))
+        warnings = tuple(with_argument_names(text).removeprefix("shardkv: ") for text in self._warnings)
+        return MapChange(num, changed, tuple(moves), tuple(new_shards), warnings)

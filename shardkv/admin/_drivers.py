@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar
 
+from shardkv.admin._calls import with_argument_names
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.results import MapChangeRefused
 from shardkv.admin.session import Session
@@ -47,7 +48,7 @@ def public_errors() -> Iterator[None]:
     except AdminRefused as error:
         if error.kind == RejectionCode.SESSION_EXPIRED:
             raise SessionExpired(str(error)) from None
-        raise MapChangeRefused(with_upgrade_hint(str(error)), str(error.kind)) from None
+        raise MapChangeRefused(with_upgrade_hint(with_argument_names(str(error))), str(error.kind)) from None
     except Failed as error:
         if error.status == UNREACHABLE:
             raise Unavailable(str(error)) from None

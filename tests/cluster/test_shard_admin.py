@@ -22,6 +22,7 @@ from shardkv import (
     ShardAdmin,
     Unavailable,
 )
+from shardkv.admin._calls import with_argument_names
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc import attempts
@@ -83,10 +84,22 @@ def test_a_refusal_has_its_kind_and_a_bad_argument_sends_nothing(cluster):
         lambda: admin.split(1, 5),
         lambda: admin.move(-1, 1),
         lambda: admin.leave(2, wait=True, wait_timeout="1"),
+        lambda: admin.leave(2, wait_timeout=1),
     ):
         with pytest.raises((TypeError, ValueError)):
             call()
     assert admin.query() == before
+
+
+def test_a_refusal_names_arguments_instead_of_options(cluster):
+    admin = cluster.admin()
+    shard = admin.query().shards[0]
+    with pytest.raises(MapChangeRefused, match="Add wait=True to"):
+        admin.move(shard.id, shard.gid)
+    with pytest.raises(MapChangeRefused, match="use force=True and"):
+        admin.leave(1, 2, dry_run=True)
+    command = "run `shardkv admin leave 2 --wait`, or use --wait-timeout"
+    assert with_argument_names(command) == command
 
 
 def test_threads_event_loops_and_a_forked_child_share_an_admin(cluster):

@@ -258,6 +258,8 @@ def test_a_cluster_at_level_4_follows_the_changelog_and_waits_for_its_last_node(
     assert blocker in nodes.run(new, "admin", "raise-level", check=False).stderr
 
     # In the mixed cluster, a controller and a replica move to the old node.
+    plan = nodes.run(new, "admin", "node", "decommission", nodes.addresses[1], "--dry-run").stdout
+    assert "The node has 2 replicas to move" in plan and nodes.settled_status(new, 4)
     nodes.run(new, "admin", "node", "resume")
     nodes.run(old, "admin", "node", "decommission", nodes.addresses[1], "--wait")
     status = nodes.settled_status(new, 3)

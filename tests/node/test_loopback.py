@@ -104,7 +104,8 @@ def test_nodes_with_a_secret(tmp_path_factory):
         newcomer = f"node --config node.toml --address 127.0.0.1 --port {spare.split(':')[1]} --data new"
         assert_fails(f"{newcomer} --secret-file wrong", "does not accept the caller's secret")
         assert not Path("new").exists()
-        assert_fails(f"admin node decommission {addresses[0]} {login}", "too few nodes")
+        for option in ("--dry-run", ""):
+            assert_fails(f"admin node decommission {addresses[0]} {login} {option}", "too few nodes")
         assert run(f"admin check 0 {login}").stdout.count("agrees") == 3
         for name, arguments in [("pause", ""), ("resume", ""), ("groups", "0"), ("can-stop", addresses[0])]:
             document(f"admin node {name}", arguments)
