@@ -108,6 +108,14 @@ class ShardStatus(Document):
         return {key: value for key, value in vars(self).items() if key in wanted}
 
 
+class Arrival(Document):
+    """A migration that has ended recently, as the target's leader has seen it."""
+
+    epoch: int = 0
+    bytes: int = 0  # The copied keys and values, as they are stored before compression.
+    partial: bool = False  # An earlier leader has copied a part, which `bytes` omits.
+
+
 class BriefShards(Document):
     """The sums that a brief status has in place of most of its shards (`brief_status.py`)."""
 
@@ -516,6 +524,7 @@ class ReplicaStatus(Document):
     limits: SizeLimits = SizeLimits()
     operations: int = 0
     shards: dict[int, ShardStatus] = {}
+    arrivals: dict[int, Arrival] = {}  # By shard. A brief status has none.
     brief: BriefShards = BriefShards()  # It is empty in a full status.
     needed_free_bytes: int = 0  # A replica sends this while its compactions wait for so much free space.
     scrub: ScrubProgress = ScrubProgress()

@@ -129,7 +129,7 @@ class ChangeCall:
             awaited = awaited_shards(changes, concerned_shards(request))
             superseded = SupersededMoves(changes, num, request.leave.gids)
             outcome = await self._wait(
-                session, timeout, lambda overview: superseded.update(overview.config, awaited.ids), awaited
+                session, timeout, lambda overview: superseded.update(overview, awaited.ids), awaited
             )
             outcome.check(num)
             self._warnings += filter(None, [superseded.warning, outcome.warning])

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from shardkv.shardctrler.shard_map import Change, Config, Gid, ShardId
+from shardkv.observe.collecting.overview import Overview
+from shardkv.shardctrler.shard_map import Change, Gid, ShardId
 
 
 class SupersededMoves:
@@ -16,8 +17,13 @@ class SupersededMoves:
     def __init__(self, changes: Collection[Change], num: int, leaving: Collection[Gid]) -> None:
         self._num = num
         self._leaving = leaving
-        # The targets of the shards that have yet to arrive, by first key, because a merge retires an id.
-        self._targets = {move.start: move.target.gid for each in changes for move in each.moves if move.target}
+        # The target, the shard and the epoch of each unfinished move, by first key, as a merge retires an id.
+        self._moves = {
+            move.start: (move.target.gid, move.shard, change.num)
+            for change in changes
+            for move in change.moves
+            if move.target
+        }
         # A repeated command has changed nothing, and follows the moves that are running when it begins.
         self._adopts_moves = not changes
         self.reason = ""  # The first effect of a later change that was seen, if there is one.
@@ -28,21 +34,24 @@ class SupersededMoves:
         advice = "`shardkv admin history` shows that change"
         return self.reason and f"a later change has undone or redirected a move: {self.reason}; {advice}"
 
-    def update(self, config: Config, awaited: Collection[ShardId]) -> None:
-        """Take in the current map, and those of its shards that the wait has not yet seen served."""
+    def update(self, overview: Overview, awaited: Collection[ShardId]) -> None:
+        """Take in an overview, and those of its shards that the wait has not yet seen served."""
+        config = overview.config
         if self.reason or config.num < self._num:
             return
         if self._adopts_moves:
-            self._targets = {config.by_id[id].start: config.by_id[id].gid for id in awaited}
+            shards = [config.by_id[id] for id in awaited]
+            self._moves = {shard.start: (shard.gid, shard.id, shard.epoch) for shard in shards}
             self._adopts_moves = False
         for gid in self._leaving:
             if gid in config.groups:
                 self.reason = f"group {gid} has joined again"
                 return
-        for start, target in list(self._targets.items()):
+        for start, (target, id, epoch) in list(self._moves.items()):
             shard = config.lookup(start)
-            if shard.gid != target:
+            has_arrived = overview.arrival(target, id, epoch) is not None  # It may have moved on since.
+            if shard.gid != target and not has_arrived:
                 self.reason = f"shard {shard.id} is no longer assigned to group {target}"
                 return
-            if shard.id not in awaited:
-                del self._targets[start]  # It has arrived, so a later move takes nothing back.
+            if has_arrived or shard.id not in awaited:
+                del self._moves[start]  # It has arrived, so a later move takes nothing back.

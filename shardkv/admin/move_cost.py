@@ -1,7 +1,7 @@
 """Measures how long the moves of one command take, and how much data they carry, for the end of `--wait`.
 
-The figures come from the overviews of the wait, and from one request for the sizes at each source. The wait
-does not depend on that request, so a move may end before its size is known.
+The figures come from the overviews of the wait, in which each target reports what it has copied. That count is
+incomplete or missing if the target's leader has changed meanwhile.
 
 A move back to the source of an unfinished migration only cancels that one. Afterwards, nothing distinguishes it
 from a fast migration, so the command looks for unfinished migrations before it changes the map.
@@ -10,18 +10,14 @@ from a fast migration, so the command looks for unfinished migrations before it 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import Collection, Iterable
 
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.migrations import MoveProgress
 from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.shardctrler.shard_map import Change, Gid, Move, ShardId
-from shardkv.wire.calls import Dialer
-from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.status import ReplicaStatus
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.shardctrler.shard_map import Change, Gid, ShardId
+from shardkv.wire.status import Arrival
 from shardkv.wire.util.text import format_size, plural
 
 LOOKUP_SECONDS = 0.5  # The timeout of each request of `find_outgoing`. It is short, because the change waits.
@@ -47,80 +43,43 @@ class MoveCost:
     def __init__(
         self, changes: Iterable[Change], began_at: float, outgoing: Collection[tuple[Gid, ShardId]] = ()
     ) -> None:
-        self._moves: dict[ShardId, Move] = {}
+        self._targets: dict[ShardId, Gid] = {}
         self._epochs: dict[ShardId, int] = {}
         self._cancelled: set[ShardId] = set()  # These shards return to groups that they have not left yet.
         for change in changes:
             for move in change.moves:
                 if move.source is None or move.target is None or not move.starts_migration:
                     continue
-                if (move.target.gid, move.shard) in outgoing and move.shard not in self._moves:
+                if (move.target.gid, move.shard) in outgoing and move.shard not in self._targets:
                     self._cancelled.add(move.shard)
-                self._moves[move.shard], self._epochs[move.shard] = move, change.num
-        self._sources = {move.source for move in self._moves.values() if move.source is not None}
+                self._targets[move.shard], self._epochs[move.shard] = move.target.gid, change.num
         self._began_at = began_at
-        self._sizes: dict[ShardId, int] = {}  # The sizes that the sources have measured or estimated.
-        self._min_sizes = dict.fromkeys(self._moves, 0)  # From unfinished scans, and from the copied bytes.
-        self._uncounted_bytes: dict[ShardId, int] = {}  # See `_note_copy`.
+        self._arrivals: dict[ShardId, Arrival] = {}
         self.seconds: float | None = None  # It is None until all have arrived, and if there are no migrations.
-
-    @asynccontextmanager
-    async def requesting_sizes(self, dialer: Dialer) -> AsyncIterator[None]:
-        """Make the sources measure their shards in the background. A failed request is ignored."""
-
-        async def request(address: str) -> None:
-            if status := await fetch_status(dialer, address, "kv.status"):
-                self._note_sizes(status.gid, status)
-
-        addresses = [address for source in self._sources for address in source.addresses]
-        requests = [asyncio.create_task(request(address)) for address in addresses]
-        try:
-            yield
-        finally:
-            await cancel_and_wait(*requests)
 
     def update(self, overview: Overview, progress: MoveProgress) -> None:
         """Take in an overview of the wait, which `progress` has seen already."""
-        if self.seconds is not None or not self._moves:
+        if self.seconds is not None or not self._targets:
             return
-        for gid, leader in overview.leaders().items():
-            self._note_sizes(gid, leader)
-        for _, shard, status in overview.all_shards():
-            if status.state == "PULLING" and status.epoch == self._epochs.get(shard):
+        for shard, gid in self._targets.items():
+            arrival = overview.arrival(gid, shard, self._epochs[shard])
+            if arrival is not None:
+                self._arrivals[shard] = arrival
                 self._cancelled.discard(shard)  # The earlier migration has ended just before the change.
-                if status.copying == "data":
-                    self._note_copy(shard, progress.copies[shard].copied_bytes)
-        if progress.awaited.ids.isdisjoint(self._moves):
+        if progress.awaited.ids.isdisjoint(self._targets):
             self.seconds = asyncio.get_running_loop().time() - self._began_at
-
-    def _note_copy(self, shard: ShardId, copied_bytes: int) -> None:
-        """Count what has arrived since keys were first seen being copied. Client sessions precede the keys."""
-        key_bytes = copied_bytes - self._uncounted_bytes.setdefault(shard, copied_bytes)
-        self._min_sizes[shard] = max(self._min_sizes[shard], key_bytes)
-
-    def _note_sizes(self, gid: Gid, replica: ReplicaStatus) -> None:
-        for shard, status in replica.shards.items():
-            move = self._moves.get(shard)
-            if move is None or move.source is None or move.source.gid != gid:
-                continue
-            if status.span not in (None, (move.start, move.end)):
-                continue  # The source has yet to learn of a split or merge.
-            if status.partial:
-                self._min_sizes[shard] = max(self._min_sizes[shard], status.bytes)
-            elif status.has_size:
-                self._sizes[shard] = status.bytes
 
     @property
     def _copied(self) -> set[ShardId]:
-        return self._moves.keys() - self._cancelled
+        return self._targets.keys() - self._cancelled
 
     @property
     def size_bytes(self) -> int:
-        return sum(max(self._min_sizes[shard], self._sizes.get(shard, 0)) for shard in self._copied)
+        return sum(arrival.bytes for arrival in self._arrivals.values())
 
     @property
     def is_lower_bound(self) -> bool:
-        return not self._copied <= self._sizes.keys()
+        return any(shard not in self._arrivals or self._arrivals[shard].partial for shard in self._copied)
 
     def as_json(self) -> dict[str, object] | None:
         if self.seconds is None:
@@ -138,7 +97,6 @@ class MoveCost:
     def _describe_copies(self) -> str:
         text = f"{plural(len(self._copied), 'move')} took {self.seconds:,.1f} s"
         if not self.size_bytes:
-            ending = "ended before the data was measured" if self.is_lower_bound else "carried no data"
-            return f"{text}, and {ending}"
+            return text if self.is_lower_bound else f"{text}, and carried no data"
         accuracy = "at least" if self.is_lower_bound else "about"
         return f"{text}, and carried {accuracy} {format_size(self.size_bytes)}"

@@ -10,7 +10,9 @@ import pytest
 
 from shardkv.admin import move_cost
 from shardkv.admin._superseded import SupersededMoves
+from shardkv.admin.map_wait import MapWait
 from shardkv.cli.commands import change_map
+from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.migrations import MoveProgress
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
 from tests.sim.loop import world_time
@@ -48,9 +50,7 @@ async def test_a_move_and_a_leave_report_their_time_and_size(world):
     assert moved["seconds"] == pytest.approx(world_time() - began, abs=0.5) and moved["seconds"] > 10
     assert moved["bytes"] == pytest.approx(SIZE_BYTES, rel=0.01) and not moved["partial"]
     left = await admin(world, f"leave {3 - shard.gid} --wait")
-    assert re.search(
-        r"every shard serves\n2 moves took \d\d\.\d s, and carried (about|at least) 2.0 MB\n", left
-    )
+    assert re.search(r"every shard serves\n2 moves took \d\d\.\d s, and carried about 2.0 MB\n", left)
 
 
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
@@ -125,7 +125,7 @@ async def test_the_move_of_another_shard_undoes_nothing(world):
 @pytest.mark.parametrize(("num", "awaited", "is_undone"), [(5, {1}, True), (5, set(), False), (4, set(), True)])
 def test_a_shard_may_move_on_once_it_was_seen_at_its_target(num, awaited, is_undone):
     def config(num, gid):
-        return Config(num, by_id={1: (shard := Shard(1, b"", b"", gid))}, _ordered=[shard])
+        return Overview(Config(num, by_id={1: (shard := Shard(1, b"", b"", gid))}, _ordered=[shard]))
 
     move = Move(1, b"", b"", Group(1, ()), Group(2, ()))
     superseded = SupersededMoves([Change(5, moves=(move,))], 5, ())
@@ -135,38 +135,40 @@ def test_a_shard_may_move_on_once_it_was_seen_at_its_target(num, awaited, is_und
     assert bool(superseded.reason) == is_undone
 
 
-def slow_down(world):
-    """Let a move of an empty shard last long enough to be measured."""
-    for process in (*world.of(1), *world.of(2)):
-        process.disk.faults.sync_seconds = (0.05, 0.05)
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
+async def test_a_move_that_has_finished_is_not_undone_by_the_next_one(world):
+    shard = await fill(world)
+    first, second = {1, 2, 3} - {shard.gid}
+    poll = MapWait._fetch_overview
 
-
-async def hang(*_):
-    await asyncio.Event().wait()
-
-
-@pytest.mark.parametrize("failure", [hang, OSError("no route")])
-def test_the_command_does_not_depend_on_the_request_for_sizes(failure):
-    @two_groups
-    async def scenario(world):
+    async def move_on_first(*arguments):
         await world.settle()
-        shard = (await world.config()).lookup(b"a")
-        slow_down(world)
-        began = world_time()
-        with mock.patch.object(move_cost, "fetch_status", mock.AsyncMock(side_effect=failure)):
-            output = await admin(world, f"move {shard.id} {3 - shard.gid} --wait")
-        assert world_time() - began < 1 and "and carried no data" in output
+        if (await world.config()).lookup(b"a").gid == first:
+            await world.move(shard.id, second)
+            await world.settle()
+        return await poll(*arguments)
 
-    scenario()
+    with mock.patch.object(MapWait, "_fetch_overview", move_on_first):
+        result = await Console(world).type("admin", "move", str(shard.id), str(first), "--wait")
+    assert UNDONE not in result.stderr and "carried about 2.0 MB" in result.stdout, result.output
 
 
 @two_groups
-async def test_a_move_that_was_never_seen_running_has_no_size(world):
+async def test_the_size_includes_what_is_written_during_the_move(world):
+    shard = await fill(world)
+    write = partial(world.clerk().put, b"a", bytes(500_000))
+    assert (
+        "carried about 2.5 MB" in (await wait_during(world, f"move {shard.id} {3 - shard.gid}", write)).stdout
+    )
+
+
+@two_groups
+async def test_a_move_that_its_target_does_not_report_has_no_size(world):
     shard = await fill(world)
     move = Move(shard.id, shard.start, shard.end, Group(3 - shard.gid, ()), Group(shard.gid, ()))
     cost = move_cost.MoveCost([Change(3, moves=(move,))], asyncio.get_running_loop().time())
     cost.update(await world.overview(), MoveProgress(world_time))
-    assert cost.describe().endswith("ended before the data was measured") and cost.as_json()["partial"]
+    assert cost.describe().endswith(" s") and cost.as_json()["partial"]
 
 
 @two_groups
@@ -176,18 +178,30 @@ async def test_the_client_sessions_of_an_empty_shard_do_not_count_as_data(world)
     for _ in range(20):
         await world.clerk().delete(b"a")
     shard = (await world.config()).lookup(b"a")
-    slow_down(world)
     outputs = [await admin(world, f"move {shard.id} {gid} --wait") for gid in [3 - shard.gid, shard.gid] * 3]
     endings = {output.rpartition(", and ")[2] for output in outputs}
-    assert endings - {"ended before the data was measured\n"} == {"carried no data\n"}
+    assert endings == {"carried no data\n"}
+
+
+@in_world(groups=(1, 2), controllers=1, shards=2)
+async def test_a_new_leader_of_the_target_gives_a_lower_bound(world):
+    shard = await fill(world)
+
+    async def kill_leader():
+        world.kill(await world.leader(3 - shard.gid))
+
+    result = await wait_during(world, f"move {shard.id} {3 - shard.gid} -o json", kill_leader)
+    moved = json.loads(result.stdout)["moved"]
+    assert moved["partial"] and SIZE_BYTES / 2 < moved["bytes"] < SIZE_BYTES
 
 
 @two_groups
-async def test_the_copied_keys_give_a_lower_bound_if_the_source_reports_no_size(world):
+async def test_a_target_lists_an_arrival_for_a_minute(world):
     shard = await fill(world)
-    with mock.patch.object(move_cost.MoveCost, "_note_sizes"):
-        moved = json.loads(await admin(world, f"move {shard.id} {3 - shard.gid} --wait -o json"))["moved"]
-    assert moved["partial"] and SIZE_BYTES / 2 < moved["bytes"] <= SIZE_BYTES
+    await admin(world, f"move {shard.id} {3 - shard.gid} --wait")
+    for seconds, listed in (50, [shard.id]), (15, []):
+        await asyncio.sleep(seconds)
+        assert list((await world.overview()).leader(3 - shard.gid).arrivals) == listed
 
 
 @pytest.mark.parametrize("command", ["move", "json", "join"])

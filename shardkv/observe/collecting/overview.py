@@ -40,7 +40,15 @@ from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.lookups import lookup_failure
 from shardkv.wire.rpc.resolver import LookupFailure
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS, fetch_status
-from shardkv.wire.status import NodeReport, ReplicaStatus, ShardStatus, Statuses, leader_among, reachable
+from shardkv.wire.status import (
+    Arrival,
+    NodeReport,
+    ReplicaStatus,
+    ShardStatus,
+    Statuses,
+    leader_among,
+    reachable,
+)
 
 # The timeout of a status request when another process waits for the overview.
 STATUS_TIMEOUT_SECONDS = 1.0
@@ -148,6 +156,13 @@ class Overview:
         for gid in sorted(self.groups):
             for shard, status in self.shards(gid).items():
                 yield gid, shard, status
+
+    def arrival(self, gid: Gid, shard: ShardId, epoch: int) -> Arrival | None:
+        """The end of a recent migration to a group. The replica that reports it may no longer lead."""
+        statuses = reachable(self.groups.get(gid) or self.departed.get(gid, {})).values()
+        reported = [status.arrivals[shard] for status in statuses if shard in status.arrivals]
+        matching = [each for each in reported if each.epoch == epoch]
+        return max(matching, key=lambda each: each.bytes, default=None)
 
     def login_problems(self, gid: Gid) -> dict[str, str]:
         """Describe the login problems of a group's replicas, by address."""

@@ -13,11 +13,12 @@ from shardkv.server.migration.copy_progress import CopyProgress
 from shardkv.server.migration.pacing import CounterRate
 from shardkv.server.migration.pipeline import ChunkPipeline
 from shardkv.shardctrler.shard_map import Group
+from shardkv.state import layout
 from shardkv.state.codec import cursor_from_pb, items_of
 from shardkv.state.commands import split_table
-from shardkv.state.ownership import Cursor
+from shardkv.state.ownership import START, Cursor
 from shardkv.state.table_sizing import TableSizer
-from shardkv.wire.status import ShardStatus
+from shardkv.wire.status import Arrival, ShardStatus
 
 
 class ShardCopy:
@@ -33,6 +34,17 @@ class ShardCopy:
         self.pulled_pages = 1  # How many pages the latest pull was allowed to have.
         self.expects_log_reader = False  # Whether the source has reported that its log is being read.
         self.awaits_tables = False  # Whether it waits until another copy has sent its tables.
+        self._data_bytes = 0  # The keys and values that this leader has proposed.
+        self._has_first_chunk = False  # Whether this leader has begun the copy.
+
+    def count(self, chunk: Chunk) -> None:
+        """Count a chunk before it is proposed, because the shard may be served as soon as that commits."""
+        if chunk.start == START:  # The copy may be starting over.
+            self._data_bytes, self._has_first_chunk = 0, True
+        self._data_bytes += chunk.data_bytes
+
+    def arrival(self, epoch: int) -> Arrival:
+        return Arrival(epoch=epoch, bytes=self._data_bytes, partial=not self._has_first_chunk)
 
     def status(self) -> ShardStatus:
         """The fields that the copy adds to the status of its shard."""
@@ -52,6 +64,7 @@ class Chunk:
     table_data: bytes | memoryview  # The SST file, which is empty for a page.
     keys: list[bytes]  # The keys that the target handles one by one: those of a page, or a table's with a TTL.
     size: int  # The bytes before compression.
+    data_bytes: int  # Those of the shard's keys and values, without client sessions and the like.
     received_at: float
 
     @property
@@ -64,7 +77,10 @@ class Chunk:
         """Parse the reply to a pull. Raises DecodeError, MalformedFrame."""
         table_data, packed = split_table(body)
         reply = pb.PullReply.FromString(packed)
-        keys = [*items_of(reply), *reply.table.timed]
+        items = items_of(reply)
+        keys = [*items, *reply.table.timed]
+        first, end = layout.data_range(request.start, request.end)
+        page_bytes = sum(len(key) + len(value) for key, value in items.items() if value and first <= key < end)
         size = reply.table_bytes or len(body)  # Only a table is compressed.
         return cls(
             source=source,
@@ -73,6 +89,7 @@ class Chunk:
             table_data=table_data,
             keys=keys,
             size=size,
+            data_bytes=reply.table_bytes + page_bytes,
             received_at=received_at,
         )
 

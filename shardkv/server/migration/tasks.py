@@ -47,7 +47,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import MalformedFrame
-from shardkv.wire.status import RecoveryStatus, ShardStatus
+from shardkv.wire.status import Arrival, RecoveryStatus, ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.steps import run_in_steps
 
@@ -148,6 +148,9 @@ class LeaderTasks:
         if copy is None or descriptor.state is not State.PULLING:
             return stall
         return copy.status() | stall
+
+    def arrivals(self) -> dict[int, Arrival]:
+        return self._fetcher.arrivals()
 
     def recovery_status(self) -> RecoveryStatus | None:
         """What holds up the group's shards after `shardkv recover` or a forced change of owners, or None."""

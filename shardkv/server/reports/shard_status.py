@@ -48,6 +48,8 @@ class ShardStatusService(Service):
             reads, writes = self._totals.update(self._machine.loads.values())
             status.brief.reads = request.visibility.round_counter(reads)
             status.brief.writes = request.visibility.round_counter(writes)
+        elif not request.visibility.prefixes and (arrivals := self._tasks.arrivals()):
+            status.arrivals = arrivals  # Their sizes would tell a restricted user about the keys of others.
         self._add_boundaries(status.shards)
         return status
 
