@@ -28,7 +28,7 @@ from shardkv.client import ShardClerk, ShardKVError
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.process.local_cluster import PROXIES, Cluster, ClusterError, Interrupted, Process, sync_members
-from shardkv.process.lost_disks import lost_replicas, repair_advice
+from shardkv.process.lost_disks import awaiting_replacement, lost_replicas, repair_advice
 from shardkv.process.secret_file import BadSecretFile
 from shardkv.process.supervision import (
     ExitMonitor,
@@ -120,13 +120,14 @@ class Lifecycle:
             )
             lost = lost_replicas(cluster)
             try:
-                self._wait_and_verify(interrupted, display, started, admitted)
+                overview = self._wait_and_verify(interrupted, display, started, admitted)
             except (Failed, ControllerUnavailable):
                 if not is_stopped_by_command(cluster):
                     # Include departed groups, because a migration may still be waiting for their data.
                     self._advise_repair(lost)
                 raise
             # Only now is it known whether a group continues without a lost replica, as after `shardkv recover`.
+            lost += [process for process in awaiting_replacement(cluster, overview) if process not in lost]
             self._advise_repair([process for process in lost if process not in departed])
             self._restart_empty(departed)
         except (ClusterError, Failed, ControllerUnavailable) as error:
@@ -161,8 +162,8 @@ class Lifecycle:
 
     def _wait_and_verify(
         self, interrupted: Callable[[], bool], display: StartDisplay, started: list[Process], admitted: set[int]
-    ) -> None:
-        """Wait until every shard is served, and run a smoke test.
+    ) -> Overview:
+        """Wait until every shard is served, and run a smoke test. Returns the last overview.
 
         `wait_ready` adds to `started` and `admitted`. Raises ClusterError, Failed, ControllerUnavailable.
         """
@@ -198,6 +199,7 @@ class Lifecycle:
             lines = [f"the first put and get failed: {error}", *problems(overview), *ended]
             raise Failed("\n! ".join(lines)) from None
         display.show_success(overview, started, took_ms)
+        return overview
 
     def monitor(self, interrupted: Callable[[], bool]) -> bool:
         """Report processes that exit, until Ctrl-C or `down`. Returns False after `down`.

@@ -10,7 +10,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
-from shardkv.observe.symptoms.replica_problems import lost_group_advice
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.symptoms.replica_problems import lacks_voters_since_recovery, lost_group_advice
 from shardkv.process.local_cluster import (
     Cluster,
     Process,
@@ -21,6 +22,17 @@ from shardkv.wire.status import Statuses
 def lost_replicas(cluster: Cluster) -> list[Process]:
     """Return the stopped replicas whose directory had data and is now empty."""
     return [process for process in cluster.members if process.is_lost and not process.running]
+
+
+def awaiting_replacement(cluster: Cluster, overview: Overview) -> list[Process]:
+    """Return the lost replicas that `shardkv recover` has removed from groups that still lack voters."""
+    return [
+        process
+        for process in cluster.processes
+        if process.retired and process.is_lost
+        if (leader := overview.leader(process.gid)) and lacks_voters_since_recovery(leader)
+        if process.index + 1 in leader.lost_replicas and str(process.index + 1) not in leader.members.voters
+    ]
 
 
 def lost_groups(cluster: Cluster) -> list[int]:

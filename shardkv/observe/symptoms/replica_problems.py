@@ -463,9 +463,13 @@ def commit_blocker(name: str, replicas: Statuses) -> str:
     return ""
 
 
+def lacks_voters_since_recovery(leader: ReplicaStatus) -> bool:
+    return bool(leader.lost_replicas) and len(leader.members.voters) <= 2
+
+
 def single_voter_problems(name: str, gid: int, leader: ReplicaStatus | None) -> list[Problem]:
     """Report a group that `shardkv recover` has left with too few voters to survive a failure."""
-    if leader is None or not leader.lost_replicas or len(leader.members.voters) > 2:
+    if leader is None or not lacks_voters_since_recovery(leader):
         return []
     risk = "one replica left since `shardkv recover`, so the loss of one more disk loses its data"
     if len(leader.members.voters) == 2:
