@@ -61,6 +61,8 @@ log = logging.getLogger(__name__)
 ABANDONED, ABANDONED_OR_READDED = 1, 2
 # A leader waits this long for unreachable members before it records the incarnations that it has seen.
 RECORD_DELAY_TICKS = 20
+# The status names a rejected sender for this long after its last message.
+REPORT_REJECTED_SECONDS = 60.0
 
 
 class IncarnationTracker:
@@ -90,6 +92,7 @@ class IncarnationTracker:
         self._excluded_in_term: Term = 0  # The newest term that we had seen when we were last excluded.
         # This maps each sender whose last message was dropped to that message's incarnation.
         self.rejected: dict[NodeId, int] = {}
+        self.rejected_at: dict[NodeId, float] = {}  # When each of those messages arrived.
         self.rejected_messages = 0
 
     # ---- Filtering messages
@@ -288,16 +291,18 @@ class IncarnationTracker:
             return None
         return replace(membership, addresses=addresses, incarnations={**membership.incarnations, **disks})
 
-    def status(self, membership: Membership) -> DiskIdentities:
+    def status(self, membership: Membership, now: float = 0.0) -> DiskIdentities:
         """Return the incarnations as they appear in `admin status`."""
+        gone = {node for node, at in self.rejected_at.items() if now - at > REPORT_REJECTED_SECONDS}
+        rejected = {node: disk for node, disk in self.rejected.items() if node not in gone}
         conflicting = self.conflicting_incarnation(membership)
         return DiskIdentities(
             incarnation=format_incarnation(self.own),
             known_as=format_incarnation(conflicting) if conflicting else "",
             is_given_up=conflicting == ABANDONED,
-            refuses={str(node): format_incarnation(disk) for node, disk in sorted(self.rejected.items())},
+            refuses={str(node): format_incarnation(disk) for node, disk in sorted(rejected.items())},
             refused_mail=self.rejected_messages,
-            given_up=sorted(membership.abandoned.keys() & self.rejected.keys()),
+            given_up=sorted(membership.abandoned.keys() & rejected.keys()),
             members={
                 str(node): format_incarnation(disk) for node, disk in sorted(membership.incarnations.items())
             },
@@ -343,6 +348,8 @@ def step(  # Hot path: runs per message.
     is_admitted = disks.admits(envelope, core.membership, core.term, core.commit_index, core.memberships.index)
     if is_admitted and is_for_core(envelope):
         core.step(envelope)
+    elif envelope.sender in disks.rejected:
+        disks.rejected_at[envelope.sender] = core.now
     if disks.conflicting_incarnation(core.membership):
         core.step_down()
     elif disks.rejected:

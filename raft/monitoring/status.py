@@ -72,7 +72,7 @@ def status(replica: Replica) -> ReplicaStatus:
         leader=replica.leader_address,
         term=core.term,
         members=replica.members,
-        disks=replica.node.disks.status(core.membership),
+        disks=replica.node.disks.status(core.membership, core.now),
         lost_replicas=sorted(core.membership.abandoned),
         commit_index=core.commit_index,
         applied_index=replica.machine.applied.index,

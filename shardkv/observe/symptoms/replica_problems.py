@@ -587,12 +587,15 @@ def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
             text = f"{finding}; repaired{source} at {format_time(last.repaired_ms)}"
             lines.append(Phrase(text, ["repaired", finding, bool(last.repaired_from)]))
     if truncation and _is_recent(status.wall_ms, truncation.at_ms):
+        effect = "the leader resends what is missing"
+        if status.members.voters.keys() == {str(status.replica)}:
+            effect = "no other replica has a copy, so the last writes may be lost"
         text = (
             f"its start at {format_time(truncation.at_ms)} cut {truncation.bytes:,} bytes of an "
-            "unfinished write from the end of its log, as after a crash (corruption there looks the same, "
-            "and the leader resends what is missing)"
+            f"unfinished write from the end of its log, as after a crash (corruption there looks the same, "
+            f"and {effect})"
         )
-        lines.append(Phrase(text, ["truncated"]))
+        lines.append(Phrase(text, ["truncated", effect]))
     if status.replay_entries and not _has_long_replay(status):
         lines.append(Phrase(f"it {_describe_replay(status)}", ["replay"]))
     for node, index in status.forgot.items():
