@@ -15,7 +15,7 @@ from collections.abc import Callable
 from shardkv.client import ShardClerk, ShardKVError
 from shardkv.load.workload import DEFAULT_RUN_NAME
 from shardkv.process.local_cluster import free_port_base
-from shardkv.testing import SHARDKV, ThrowawayCluster
+from shardkv.testing import SHARDKV, ClusterFailed, ThrowawayCluster
 
 __all__ = ["REST_SECONDS", "SHARDKV", "Appenders", "LiveCluster", "attempt", "free_port_base", "in_background"]
 
@@ -33,7 +33,13 @@ class LiveCluster(ThrowawayCluster):
         super().__init__(groups, **{**production, "shards": shards, **options})  # type: ignore[arg-type]
 
     def json(self, *arguments: str):  # type: ignore[no-untyped-def]
-        return json.loads(self.run(*arguments, "-o", "json"))
+        """Run a command with `-o json`. Raises ClusterFailed, except for a critical verdict of `status`."""
+        if "status" not in arguments[:2]:
+            return json.loads(self.run(*arguments, "-o", "json"))
+        document = json.loads(self.run(*arguments, "-o", "json", check=False))
+        if "error" in document:
+            raise ClusterFailed(f"shardkv status: {document['error']['message']}")
+        return document
 
     def start_group(self, gid: int) -> list[str]:
         """Start the processes of a new group, ready for `admin join`. Returns their addresses."""

@@ -51,8 +51,10 @@ def held_moves():
 
 async def run(world, line):
     result = await Console(world).type(*line.split(), "-o", "json")
-    assert result.exit_code == 0, result.output
-    return json.loads(result.stdout)
+    document = json.loads(result.stdout)
+    is_critical = line == "status" and document["health"]["verdict"] == "critical"
+    assert result.exit_code == is_critical, result.output
+    return document
 
 
 async def replace(world, old):

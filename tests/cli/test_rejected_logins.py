@@ -77,7 +77,7 @@ def test_a_wrong_secret_is_named(cluster: ThrowawayCluster, tmp_path: Path, gid:
         for _, output in outputs:
             assert "--secret-file" in output, output
             assert not [advice for advice in ADVICE_FOR_DEAD_PROCESSES if advice in output], output
-    assert "does not answer: start it" in cluster.run("status")
+    assert "does not answer: start it" in cluster.run("status", check=False)
 
     with serve(cluster, gid, address, data, cluster.secret_file):
         cluster.run("admin", "rebalance", "--wait")

@@ -97,7 +97,7 @@ class Cluster:
         return result.stdout
 
     def status(self) -> dict[str, Any]:
-        return json.loads(self.done("admin", "status", "-o", "json"))
+        return json.loads(self.run("admin", "status", "-o", "json").stdout)  # It fails during an election.
 
     def leader_host(self, gid: int) -> int:
         end = time.monotonic() + 30

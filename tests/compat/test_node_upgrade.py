@@ -150,7 +150,7 @@ class Nodes:
         status = {}
 
         def is_settled():
-            status.update(json.loads(self.run(version, "status", "-o", "json").stdout))
+            status.update(json.loads(self.run(version, "status", "-o", "json", check=False).stdout))
             is_complete = [node["state"] for node in status["nodes"]] == ["active"] * nodes
             return is_complete and not (status["problems"] or status["planner"]["doing"])
 

@@ -54,7 +54,7 @@ def test_a_source_that_is_recovered_during_a_move_to_0_17_keeps_every_key_of_its
         cluster.run("recover", survivor.data, "--writes-may-be-lost", "--address", survivor.address)
         plan.start(survivor)
 
-        until(lambda: states(1) == {"LENDING"}, seconds=60, describe=lambda: cluster.run("status"))
+        until(lambda: states(1) == {"LENDING"}, seconds=60, describe=lambda: cluster.run("status", check=False))
         later = dict.fromkeys(list(PAIRS)[::100], b"after the recovery")
         write(later)
         cluster.run("admin", "move-rate", "0")

@@ -112,7 +112,12 @@ class Cluster:
         return line.format_map(_Attributes(self))
 
     def json(self, line: str):
-        return json.loads(self.run(f"{line} -o json"))
+        try:
+            return json.loads(self.run(f"{line} -o json"))
+        except CommandFailed as failure:
+            if line != "status" or "error" in json.loads(failure.stdout):
+                raise
+            return json.loads(failure.stdout)  # Its verdict is critical, as during an election.
 
     def new_clerk(self) -> ShardClerk:
         return self.stack.enter_context(ShardClerk.from_env())

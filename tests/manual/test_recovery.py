@@ -36,7 +36,7 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
         shell.type(f"{command(3)} &>{log} &")
         until(lambda: log.exists() and "processes started" in log.read_text(), describe=log.read_text)
         until(lambda: "recovered" in shell.type("shardkv status || true"))
-        shell.type("shardkv status >status && ! grep 'group 2' status")
+        shell.type("! shardkv status >status && grep 'group 1' status && ! grep 'group 2' status")
         shell.run(rebuild_map)
         shell.type("shardkv get greeting", ["hello"])
 

@@ -85,7 +85,8 @@ def test_clients_and_servers_outlast_a_name_server_that_is_slow_or_hangs(tmp_pat
         """Run commands together, and return their outputs."""
         commands = [start(*SHARDKV, *line.split(), stdout=PIPE) for line in lines]
         outputs = [command.communicate()[0] for command in commands]
-        assert [command.returncode for command in commands] == [0] * len(lines)
+        for command, output in zip(commands, outputs, strict=True):  # `status` fails during an election.
+            assert command.returncode == ('"verdict": "critical"' in output), output
         return outputs
 
     def listens(ip, port):

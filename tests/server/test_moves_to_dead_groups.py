@@ -83,9 +83,9 @@ def test_each_step_of_the_procedure_ends_a_move_to_a_dead_group():
 
         for remedy, owner in (cancel, source), (live.up, target):
             live.run("admin", "move", str(shard["id"]), str(target))
-            until(lambda: symptom in live.run("status"))
+            until(lambda: symptom in live.run("status", check=False))
             remedy()
-            until(lambda: symptom not in live.run("status"))
+            until(lambda: symptom not in live.run("status", check=False))
             assert live.json("admin", "query")["shards"][0]["gid"] == owner
             assert live.run("get", "!") == "v"
 

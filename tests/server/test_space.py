@@ -199,7 +199,7 @@ def test_real_disks_fill_up_and_get_space_again(monkeypatch: pytest.MonkeyPatch)
         until_writes_are_rejected(clerk)
         fill(cluster.disks[leader], ballast[leader], leave=20 << 20)
         assert clerk.get("before") == b"1"
-        reported = cluster.run("admin", "status")
+        reported = cluster.run("admin", "status", check=False)
         assert "! group 1 is READ-ONLY except for deletes: the disks of a majority are nearly full" in reported
         assert any(reported["read_only"] for reported in cluster.replicas())
         procedure = Procedure("A disk is full")

@@ -66,7 +66,8 @@ async def read_status(world: World) -> Report:
     result = await Console(world).type("status")
     assert result.exception is None or isinstance(result.exception, SystemExit), repr(result.exception)
     nodes = world.nodes if isinstance(world, NodeWorld) else []
-    return Report(result.output, result.exit_code == 0, [node.address for node in nodes if node.host is None])
+    has_map = HEADLINE.search(result.output) is not None
+    return Report(result.output, has_map, [node.address for node in nodes if node.host is None])
 
 
 async def check_status(world: World) -> list[str]:
