@@ -48,6 +48,8 @@ TimeSeconds = Annotated[float, _check_time_seconds]
 
 # An archiver's lease (`raft/catch_up/retention.py`) keeps the log for this long, which outlasts its restart.
 LEASE_SECONDS = 120.0
+# A start and the election after it may take this long. No advice gives up data before that.
+START_SECONDS = 60.0
 
 
 class ShardStatus(Document):
@@ -439,6 +441,8 @@ class NodeReport(Document):
     can_pause: bool = False  # It is always sent as true, because commands of 0.17 read it. Delete in 0.19.
     login: list[str] | None = None  # The options with which a command logs in as this node.
     is_recovering: bool = False  # The controllers reply, but wait for `rebuild-map`.
+    # The time since the controllers' last reply, or since the node's start. A node of 0.17 sends none.
+    unanswered_seconds: int | None = None
     lacks_space: bool = False  # The free space of its disk is below the reserve.
     replicas: list[HostedReplica] = []
     controllers: list[str] = []
@@ -464,6 +468,7 @@ class ReplicaStatus(Document):
     replica: int = 0
     role: str = ""
     leader: str = ""  # The leader's address, if it is known.
+    leader_seconds: int | None = None  # For how long it has had this leader, or none. 0.17 does not send it.
     preferred_leader: int = 0
     term: int = 0
     commit_index: int = 0
@@ -548,6 +553,8 @@ class ReplicaStatus(Document):
     strangers: list[ForeignGroup] = []  # The groups that follow another shard map.
     departed: dict[int, list[str]] = {}  # The addresses of groups that have left.
     recently_departed: list[int] = []
+    # The groups that have joined or called within `START_SECONDS`, or all if this controller is younger.
+    recent_groups: list[int] = []
     running_departed: list[int] = []  # Those that still request changes of the map from this controller.
     departed_since_archive: list[int] = []  # See `shardctrler/nodes/retention.py::ArchiverRecord`.
     has_lost_groups: bool = False  # An admin has declared the data of a group lost.
@@ -566,6 +573,13 @@ class ReplicaStatus(Document):
     @property
     def is_leader(self) -> bool:
         return self.role == "leader"
+
+    @property
+    def is_past_start(self) -> bool:
+        """Whether it has led, or has known no leader, for longer than a start and an election take."""
+        if self.leader_seconds is None:  # Delete in 0.19.
+            return True
+        return self.leader_seconds >= START_SECONDS and (self.is_leader or not self.leader)
 
     @property
     def log_position(self) -> tuple[int, int]:

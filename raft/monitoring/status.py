@@ -70,6 +70,7 @@ def status(replica: Replica) -> ReplicaStatus:
         replica=core.id,
         role="leader" if replica.is_leader else "follower",
         leader=replica.leader_address,
+        leader_seconds=int(replica.node.monitor.leader_seconds),
         term=core.term,
         members=replica.members,
         disks=replica.node.disks.status(core.membership, core.now),

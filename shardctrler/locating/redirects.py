@@ -132,7 +132,7 @@ class RedirectGuard:
         if location.target and at_target and at_target.state == "PULLING" and at_target.peer != source:
             return (
                 f"{situation}, and group {target} already waits for it behind that group. Start group "
-                f"{next_owner}. If its disks are gone, run `shardkv admin leave {next_owner} --data-is-lost`"
+                f"{next_owner}. If that is impossible, `shardkv status` says what to do"
             )
         return ""
 

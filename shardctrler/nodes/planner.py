@@ -70,6 +70,7 @@ from shardkv.shardctrler.nodes.verdicts import (
     symptom,
 )
 from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.wire.status import START_SECONDS
 from shardkv.wire.util.text import plural
 
 State = pb.Assignment
@@ -229,7 +230,7 @@ class _Round:
         if group.report is None:
             if survey.is_forming(group):
                 self._describe_start(group)
-            elif group.voters and survey.has_departed(gid):
+            elif group.voters and survey.has_departed(gid) and self._is_past_start(gid):
                 advice = _departed_group_advice(gid, survey.config, gid in self._omitted_groups)
                 self._wait(f"{group.name} {NO_MAJORITY}: {advice}", [gid])
             elif group.voters or gid in survey.config.groups:
@@ -241,6 +242,10 @@ class _Round:
         if not group.is_busy:
             self._continue_change(group)
         return True
+
+    def _is_past_start(self, gid: Gid) -> bool:
+        """Whether a group has had no report for longer than a start and an election take."""
+        return self._survey.seen.down_seconds.get((gid, WHOLE_GROUP), 0.0) >= START_SECONDS
 
     def _describe_start(self, group: PlacedGroup) -> None:
         """Say that a new group is starting, or which replica keeps it from joining."""

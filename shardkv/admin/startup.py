@@ -141,7 +141,7 @@ async def _wait_for_map(
                 raise error.after(f"the start has taken {READY_TIMEOUT_SECONDS:g} s") from None
             known = await fetch_controller_statuses(session.dialer, cluster.addresses("controller", 0))
             if has_lost_quorum(cluster, known):
-                raise Failed(str(no_leader_problem("the controller", 0, known))) from None
+                raise Failed(str(no_leader_problem("the controller", known, may_recover=True))) from None
 
 
 async def wait_ready(
@@ -173,7 +173,7 @@ async def wait_ready(
         owners = {shard.gid for shard in overview.config.by_id.values()} & overview.groups.keys()
         dead = [gid for gid in sorted(owners) if has_lost_quorum(cluster, overview.groups[gid])]
         if dead:
-            lines = [no_leader_problem(f"group {gid}", gid, overview.groups[gid]) for gid in dead]
+            lines = [no_leader_problem(f"group {gid}", overview.groups[gid], may_recover=True) for gid in dead]
             raise Failed("\n! ".join(["not every shard serves", *lines]))
         on_poll(overview)
         return overview

@@ -135,6 +135,7 @@ class NodeAgent:
         self.is_exposed = False  # Whether other machines can reach the node's ports, for `init`.
         self._written = stored  # The contents of the file, which may lag behind `_stored`.
         self._has_controllers = False  # The node's own controllers have replied to its last heartbeat.
+        self._answered_at = asyncio.get_running_loop().time()  # When they last did, or when the node started.
         self._disk_failure = ""  # Why the last orders could not be carried out. Heartbeats report it.
         self.tls_problems: Callable[[], list[str]] = list  # It returns the problems of the node's TLS files.
         self.credentials: Callable[[], dict[str, object]] = dict  # It returns `Node.access` and `certificate`.
@@ -272,6 +273,7 @@ class NodeAgent:
             hosted.is_abandoned = hosted.replica in abandoned
         return report | NodeReport(
             is_recovering=self._has_controllers and self._is_recovering,
+            unanswered_seconds=int(asyncio.get_running_loop().time() - self._answered_at),
             can_pause=True,
             lacks_space=not self._machine.spare_bytes(),
             controllers=list(self._stored.controllers),
@@ -416,7 +418,7 @@ class NodeAgent:
                     self._client = ControllerClient(self.controllers, self._dialer, self._rng)
                     self._has_controllers = False
                     return "the node ignores orders from the controllers of another cluster"
-                self._has_controllers = True
+                self._has_controllers, self._answered_at = True, clock()
                 self._timers.take_from(orders, clock())
                 self._is_recovering = bool(heartbeat.founding) and not orders.HasField("settings")
                 if (own.id, own.generation) != (orders.founding, orders.generation):

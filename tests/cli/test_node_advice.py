@@ -11,7 +11,7 @@ from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING, Plan
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.status import HostedReplica, NodeReport
+from shardkv.wire.status import START_SECONDS, HostedReplica, NodeReport
 from shardkv.wire.util.address import host_of
 from tests.cli.status_output import problem_lines, status
 from tests.sim.nodes.node_world import with_nodes
@@ -26,7 +26,7 @@ async def test_one_node_names_the_survivors_although_the_others_are_silent(world
     for node in others:
         world.isolate_node(node)
         world.network.blocked_links |= {("console", host_of(node.address))}
-    await asyncio.sleep(5)
+    await asyncio.sleep(START_SECONDS + 5)
     began = asyncio.get_running_loop().time()
     done = await status(world, survivor)
     assert done.exit_code == UNREACHABLE and asyncio.get_running_loop().time() - began < 6
@@ -58,7 +58,7 @@ async def test_each_group_is_recovered_on_the_node_where_it_has_survived(world):
     for node in world.nodes:
         if node not in map(world.node_of, survivors):
             world.crash_node(node)
-    await asyncio.sleep(5)
+    await asyncio.sleep(START_SECONDS + 5)
     lines = problem_lines(await status(world, world.node_of(survivors[1])))
     for replica in survivors:
         (line,) = (line for line in lines if f" /data/group-{replica.gid}-{replica.replica} " in line)
@@ -96,7 +96,7 @@ async def test_a_dead_node_gets_its_remedy_and_the_planners_reasons_once(world):
     assert shown.lower().count("start") == 1 and shown.count("planner waits") == 2, shown
     assert "! group 1: " in shown and "! the controller group: " in shown, shown
     world.crash_node(world.nodes[1])
-    await asyncio.sleep(5)
+    await asyncio.sleep(START_SECONDS + 5)
     lines = problem_lines(await status(world, world.nodes[0]))
     assert len(lines) == 5, "two nodes, two groups, and the recovery"
 

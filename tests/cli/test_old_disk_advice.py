@@ -16,7 +16,7 @@ from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import USERS_IN_DOUBT, Code, Rejection
-from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
+from shardkv.wire.status import START_SECONDS, DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
 from tests.cli.status_output import problem_lines, status
 from tests.helpers.cases import cases
 from tests.sim.nodes.machine import FIRST_PORT
@@ -30,7 +30,7 @@ ONLY_ON_MACHINES = re.compile(r"systemctl|journalctl|pki/|kill -9|stop the node|
 async def lose(world, nodes, return_empty):
     for node in nodes:
         (world.wipe_node if return_empty else world.crash_node)(node)
-    await asyncio.sleep(12)
+    await asyncio.sleep(12 if return_empty else START_SECONDS + 12)
 
 
 async def recover(world, node, gids):
@@ -68,6 +68,7 @@ def test_old_disks_are_advised_only_until_the_recovery(return_empty):
         assert STARTS_OLD_DISK.search(shown) and "given" not in shown
 
         await recover(world, survivor, [1])  # The command was interrupted.
+        await asyncio.sleep(0 if return_empty else START_SECONDS)
         lines = problem_lines(await status(world, survivor))
         assert all("recovery has given" in line for line in lines if STARTS_OLD_DISK.search(line)), lines
         assert "`shardkv recover /data/controller-1 --writes-may-be-lost`" in lines[-1]

@@ -41,7 +41,7 @@ from shardkv.wire.rpc.acceptor import DescriptorBudget
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import TlsFiles
-from shardkv.wire.status import ReplicaStatus
+from shardkv.wire.status import START_SECONDS, ReplicaStatus
 from shardkv.wire.util.address import host_of
 from tests.backup.restoring import interrupted_restore
 from tests.cluster.sharded_data import fill, shards_of
@@ -155,7 +155,7 @@ async def test_controllers_without_a_majority_name_the_replica_to_recover(world:
     survivor, *others = world.of(0)
     for process in others:
         world.kill(process)
-    await asyncio.sleep(5.0)
+    await asyncio.sleep(START_SECONDS + 5.0)
     done = await operator.type("status", "--timeout", "1")
     assert done.exit_code == UNREACHABLE
     assert f"`shardkv recover DATA --writes-may-be-lost --address {survivor.address}`" in done.output
@@ -259,6 +259,7 @@ async def two_of_three_disks_are_lost(operator: Operator) -> None:
     """`test_disasters.py` runs `recover`, which needs a real directory."""
     for replica in (1, 3):
         operator.world.kill(operator.of(2, replica))
+    await asyncio.sleep(START_SECONDS + 5.0)
     line = await operator.wait_for_problem(ProblemKind.NO_MAJORITY)
     survivor = operator.of(2, 2)
     assert f"`shardkv recover DATA --writes-may-be-lost --address {survivor.address}`" in line

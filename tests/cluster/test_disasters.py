@@ -22,6 +22,7 @@ from bench.live import SHARDKV, LiveCluster, attempt
 from shardkv.client import Login, ShardClerk
 from shardkv.wire.util.key_text import escape_key
 from tests.cluster.corrupted_replicas import corrupt_table, stop, until_found, until_repaired
+from tests.helpers.last_resorts import advise_at_once
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 KEYS = {bytes([0x21 + 3 * n]) + b"\0\xff/" + "键".encode(): f"value {n}" for n in range(30)}
@@ -169,7 +170,7 @@ def test_the_archive_has_no_gap_after_a_lost_disk_and_corrupt_files(tmp_path: Pa
         assert dict(clerk.scan()) == expected
 
 
-def test_a_majority_is_lost_and_archiving_continues(tmp_path: Path) -> None:
+def test_a_majority_is_lost_and_archiving_continues(tmp_path: Path, monkeypatch) -> None:
     """The lost machines boot with empty disks, and a later point in time is restored with what the survivor
     kept.
     """
@@ -189,7 +190,8 @@ def test_a_majority_is_lost_and_archiving_continues(tmp_path: Path) -> None:
         for process in group[1:]:
             plan.kill(process)
             shutil.rmtree(process.data)
-        command = advice(live, "has no majority")
+        advise_at_once(monkeypatch)
+        command = advice(live, "--writes-may-be-lost")
         plan.stop([group[0]])
         give_to(group[0].data, 1)  # A service has a user of its own, and the operator is root.
         done = attempt(live, *[str(group[0].data) if word == "DATA" else word for word in command])

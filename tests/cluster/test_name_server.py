@@ -7,6 +7,7 @@ import pytest
 
 from shardkv.admin.errors import UNREACHABLE
 from shardkv.client import DeadlineExceeded
+from shardkv.wire.status import START_SECONDS
 from shardkv.wire.util.address import host_of
 from tests.cluster.sharded_data import shards_of
 from tests.helpers.cases import cases
@@ -133,7 +134,7 @@ def test_only_names_that_are_gone_count_as_lost_machines(error, advises_recovery
             server.results = dict.fromkeys(hosts_of(lost), error)
             for process in lost:
                 world.kill(process)
-            await asyncio.sleep(5.0)
+            await asyncio.sleep(START_SECONDS + 5.0)
             output = await status(world)
             assert ("shardkv recover" in output) == advises_recovery and "name server" in output, output
 
@@ -142,7 +143,7 @@ def test_only_names_that_are_gone_count_as_lost_machines(error, advises_recovery
         name_server_of(world, "console:1").results = dict.fromkeys(hosts_of(world.nodes[1:]), error)
         for node in world.nodes[1:]:
             world.crash_node(node)
-        await asyncio.sleep(5.0)
+        await asyncio.sleep(START_SECONDS + 5.0)
         output = await status(world)
         assert ("shardkv recover" in output) == advises_recovery and "name server" in output, output
 

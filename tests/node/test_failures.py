@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from tests.helpers.last_resorts import advise_at_once
 from tests.helpers.waiting import until
 from tests.node import drill as drills
 from tests.node.drill import ADMIN, Drill
@@ -263,7 +264,8 @@ def check(operator, state):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_commands_that_status_prints_repair_the_cluster(case, tmp_path):
+def test_the_commands_that_status_prints_repair_the_cluster(case, tmp_path, monkeypatch):
+    advise_at_once(monkeypatch)
     settings, *states = CASES[case]
     # The planner replaces nothing by itself in this time, so each state lasts until the operator acts.
     with Drill(tmp_path, **settings, replace_after=1800) as drill:

@@ -83,7 +83,8 @@ def owners_of_files(top):
 
 
 @pytest.mark.timeout(240)
-def test_recover_works_beside_a_node_and_survives_interruptions(tmp_path):
+def test_recover_works_beside_a_node_and_survives_interruptions(tmp_path, monkeypatch):
+    monkeypatch.setattr("shardkv.wire.status.START_SECONDS", 0.0)
     with ExitStack() as stack:
         nodes = Nodes(stack)
         for n in range(3):

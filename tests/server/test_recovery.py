@@ -23,6 +23,7 @@ from shardkv.state import commands
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.status import START_SECONDS
 from tests.cluster.grpc_world import FrontEnd, RpcFailure, identity, service_at
 from tests.helpers.cases import cases
 from tests.mutants import recoveries
@@ -368,7 +369,7 @@ async def test_status_names_the_remedy_if_another_group_has_the_number_of_the_aw
     await world.join(1)
     await world.settle()
     await site.recover(Survivor(world, 2))
-    await asyncio.sleep(10)
+    await asyncio.sleep(START_SECONDS + 10)
     assert "`shardkv admin leave 1 --data-is-lost`" in (await site.operator.type("status")).output
     await site.admin("leave 1 --data-is-lost --yes")
     assert await site.read() == dict.fromkeys(KEYS, OLD)
@@ -737,7 +738,7 @@ def test_a_group_is_recovered_from_before_a_move_that_a_rebuilt_map_lacks(gid):
         else:
             world.kill(world.of(2)[0])
         await site.recover(survivor)
-        await asyncio.sleep(10)
+        await asyncio.sleep(START_SECONDS + 10)
         assert site.group(gid).gate.is_closed == (gid == 1)
         assert "disagree on who owns" in (await site.operator.type("status")).output
         await world.start_all()

@@ -11,6 +11,7 @@ import json
 import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.wire.status import START_SECONDS
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor
 from tests.sim.processes import CONTROLLER, Settings
@@ -52,7 +53,7 @@ def test_status_names_the_silent_group_that_keeps_a_recovered_one_closed(is_lost
         world.kill(world.of(2)[0])
         for survivor in survivors:
             await survivor.recover()
-        await asyncio.sleep(15)
+        await asyncio.sleep(START_SECONDS + 15)
         found = await problems(world)
         assert "serv" not in found["map_in_doubt"]
         assert "waits for group 2. Start" in found["recovering"] and "-lost" not in found["recovering"]
@@ -127,7 +128,7 @@ def test_status_names_the_silent_group_that_may_have_the_newest_copy():
         world.kill(world.of(3)[0])
         await world.leave(3, force=True)
         await survivor.recover()
-        await asyncio.sleep(10)
+        await asyncio.sleep(START_SECONDS + 10)
         advice = (await problems(world))["lost_shard"]
         assert advice.index("It waits for group 3. Start") < advice.index("--data-is-lost")
         await world.start(world.of(3)[0])

@@ -10,6 +10,7 @@ from collections import defaultdict
 
 from shardkv.observe.collecting.group_statuses import silent_addresses
 from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing._last_resort import is_new_and_unneeded, may_give_up, silent_group_advice
 from shardkv.observe.diagnosing.availability import count_available, count_moving
 from shardkv.observe.diagnosing.levels import levels_json
 from shardkv.observe.diagnosing.lookup_problems import is_hidden, lookup_problems
@@ -222,7 +223,7 @@ def diagnose_controllers(overview: Overview) -> Problem | None:
         return None
     if is_hidden(overview, 0):
         return lookup_problems(overview)[0]
-    return no_leader_problem("the controller", 0, overview.controllers)
+    return no_leader_problem("the controller", overview.controllers, may_recover=may_give_up(overview, 0))
 
 
 def _controller_logins(overview: Overview) -> Problem:
@@ -256,12 +257,11 @@ def _controller_logins(overview: Overview) -> Problem:
 
 
 def _restarted_minority_problem(survivors: list[str], silent: list[str]) -> Problem:
-    """Like `no_leader_problem`, but the survivors send no statuses, so their logs cannot be compared."""
+    """The survivors send no statuses, so nothing tells this from an ordinary start, or compares their logs."""
     text = (
         f"the controller has no majority: no reply came from {', '.join(silent)}, and a restarted controller "
-        "cannot check logins without one. Start the missing controllers on their old data. Only if that is "
-        f"lost for good, stop {' and '.join(survivors)}. Run `shardkv recover DATA --writes-may-be-lost "
-        f"--address {survivors[0]}` with the directory of that replica as DATA, and start it again"
+        "cannot check logins without one. Start the missing controllers on their old data. If that is "
+        f'impossible, see "A majority is lost" in docs/by-hand.md, with {survivors[0]} as the survivor'
     )
     if len(survivors) > 1:
         text += ". The survivors' logs cannot be compared, so another of them may have newer changes"
@@ -287,14 +287,20 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     follower = follower_of_unseen_leader(replicas) if is_leaderless and not logins else None
     if follower is not None:
         found.append(unseen_leader_problem(name, follower))
+    elif is_leaderless and not logins and is_new_and_unneeded(overview, gid):
+        text = (
+            f"{name} has joined, but has no leader that replies yet. It has no data, and all shards are "
+            f"served. Wait for its start, or remove it: `shardkv admin leave {gid}`"
+        )
+        found.append(Problem(ProblemKind.SILENT, text, facts=["new group"]))
     elif is_leaderless and has_nodes:
         problem = leaderless_problem(overview, gid, name)
         if not logins or problem.kind is not ProblemKind.NO_LEADER:
             found.append(problem)
     elif is_leaderless and not logins:
-        found.append(
-            no_leader_problem(name, gid, replicas, overview.awaits_rebuild, overview.is_last_group(gid))
-        )
+        if_silent = silent_group_advice(overview, gid) if gid else ""
+        may_recover = may_give_up(overview, gid)
+        found.append(no_leader_problem(name, replicas, may_recover=may_recover, if_silent=if_silent))
     blocker = commit_blocker(name, replicas)
     if blocker:
         found.append(Problem(ProblemKind.NO_WRITES, f"{blocker}. {FREE_SPACE}", facts=[blocker]))

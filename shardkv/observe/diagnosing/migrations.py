@@ -7,10 +7,17 @@ from dataclasses import dataclass, field
 from math import inf
 
 from shardkv.observe.collecting.overview import AwaitedShards, Overview
+from shardkv.observe.diagnosing._last_resort import may_give_up
 from shardkv.observe.diagnosing.ownership import orphaned_pulls
 from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
 from shardkv.observe.symptoms.phrases import Phrase, Quotation
-from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, lost_group_advice, no_leader_problem
+from shardkv.observe.symptoms.replica_problems import (
+    LATER_ADVICE,
+    Problem,
+    ProblemKind,
+    lost_group_advice,
+    no_leader_problem,
+)
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.status import ShardStatus
 from shardkv.wire.util.text import format_size
@@ -254,8 +261,7 @@ def blocked_migrations(overview: Overview) -> dict[ShardId, BlockedMigration]:
             source_has_left=gid not in overview.config.groups,
             rejects_login=bool(overview.login_problems(status.peer)),
             can_undo=_can_undo(overview, shard, gid, status.peer),
-            is_electing=no_leader_problem("", status.peer, overview.groups[status.peer]).kind
-            is ProblemKind.NO_LEADER,
+            is_electing=no_leader_problem("", overview.groups[status.peer]).kind is ProblemKind.NO_LEADER,
         )
         for gid, shard, status in overview.all_shards()
         if status.state in ("LENDING", "FROZEN")
@@ -324,6 +330,8 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
     source = status.peer if status.state == "PULLING" else gid
     has_left = source != gid and source not in overview.config.groups
     is_peer_gone = status.peer not in overview.config.groups and status.reason == "unreachable"
+    if is_peer_gone and not may_give_up(overview, status.peer):
+        return Phrase(f"Start group {status.peer} on its old disks. {LATER_ADVICE}", ["later"])
     if is_peer_gone or (source != gid and status.reason == "other_group"):
         last_resort = lost_group_advice(status.peer, overview.awaits_rebuild)
         text = f"Start group {status.peer} on its old disks. If they are gone, {last_resort}"

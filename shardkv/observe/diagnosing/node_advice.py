@@ -29,6 +29,7 @@ import shlex
 
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing._last_resort import may_give_up, silent_group_advice
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
 from shardkv.observe.diagnosing.node_summary import REVOKED_ADVICE, running_node_advice
 from shardkv.observe.diagnosing.old_disks import OldDisk, empty_node_advice, judge_all_disks, silent_node_advice
@@ -38,10 +39,10 @@ from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.pods import pod_of
 from shardkv.observe.symptoms.replica_problems import (
     FREE_SPACE,
+    LATER_ADVICE,
     Problem,
     ProblemKind,
     election_advice,
-    lost_group_advice,
 )
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
@@ -166,13 +167,15 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
         text += f": `shardkv recover` has abandoned {', '.join(abandoned)}. {GOING_BACK}"
         return Problem(kind, text, facts=["abandoned"], addresses=abandoned)
     remedy = _how_to_bring_back(overview, lost)
+    if not may_give_up(overview, gid):
+        remedy += f". {LATER_ADVICE}"
+    elif not alive and gid != CONTROLLERS:  # `recovery_advice.py` has the steps for the other cases.
+        last_resort = silent_group_advice(overview, gid)
+        remedy = Phrase(f"{remedy}. {last_resort}", [remedy, last_resort])
     if alive:
         text += f", because it has no majority: {cause}. {remedy}"
         return Problem(ProblemKind.NO_MAJORITY, text, facts=[remedy], addresses=lost)
     text += f": {cause}. {remedy}"
-    if gid != CONTROLLERS:  # For lost controllers, `recovery_advice.py` has a step of its own.
-        last_resort = lost_group_advice(gid, overview.awaits_rebuild, overview.is_last_group(gid))
-        text += f". If all of their disks are lost, {last_resort}"
     return Problem(ProblemKind.SILENT_GROUP, text, facts=[remedy], addresses=lost)
 
 

@@ -6,8 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 from shardkv.observe.collecting.overview import Overview, is_rejected_pull
+from shardkv.observe.diagnosing._last_resort import may_give_up
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
 from shardkv.observe.symptoms.replica_problems import (
+    LATER_ADVICE,
     Problem,
     ProblemKind,
     follower_of_unseen_leader,
@@ -122,23 +124,26 @@ def _recovery_problems(
     for peer in recovery.awaited_groups:
         text = f"group {gid} was recovered, and holds back {shards} until group {peer} confirms what it has"
         is_running = peer in leaders and bool(leaders[peer].joined)
-        last_resort = lost_group_advice(peer, overview.awaits_rebuild)
+        is_lasting = may_give_up(overview, gid) and may_give_up(overview, peer)
         if is_running:
-            advice = (
-                "If this lasts, see that group's problems, and check the network between the two. "
-                f"If an earlier group had that number, and its disks are gone, {last_resort}"
-            )
+            advice = "If this lasts, see that group's problems, and check the network between the two"
+            condition = "If an earlier group had that number, and its disks are gone"
         else:
-            advice = f"Start group {peer}, or recover it. If its disks are gone, {last_resort}"
+            advice, condition = f"Start group {peer}", "If its disks are gone"
+        last_resort = f"{condition}, {lost_group_advice(peer, overview.awaits_rebuild)}"
         yield Problem(
             ProblemKind.RECOVERING,
-            f"{text}. {advice}",
-            facts=["peer", is_running, recovery.serves_nothing],
+            f"{text}. {advice}. {last_resort if is_lasting else LATER_ADVICE}",
+            facts=["peer", is_running, is_lasting, recovery.serves_nothing],
         )
     first_step = "Start every group that is down"
     if recovery.silent_groups:
         first_step = f"It waits for {_name_groups(recovery.silent_groups)}. {BRING_BACK}"
-    if recovery.lacks_copy:
+    is_early = not all(may_give_up(overview, each) for each in recovery.silent_groups)
+    if is_early and (recovery.lacks_copy or recovery.needs_reassignment):
+        text = f"group {gid} holds back {shards}. It waits for {_name_groups(recovery.silent_groups)} to start"
+        yield Problem(ProblemKind.RECOVERING, f"{text}. {LATER_ADVICE}", facts=["silent"])
+    elif recovery.lacks_copy:
         text = (
             f"group {gid} holds back {shards}, because no group that replies has a complete copy of some keys. "
             f"Any partial copy stays on its disk meanwhile. {first_step}. If this lasts, "

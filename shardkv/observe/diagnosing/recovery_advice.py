@@ -22,6 +22,7 @@ from pathlib import PurePosixPath
 
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing._last_resort import may_give_up
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
 from shardkv.observe.diagnosing.survivors import find_survivors, hosted_replica
 from shardkv.observe.symptoms.pods import any_pod, pod_of
@@ -45,7 +46,7 @@ def recovery_problems(overview: Overview) -> list[Problem]:
     groups_by_node: dict[str, dict[Gid, list[str]]] = {}
     has_lost_controllers = False
     for gid in (CONTROLLERS, *sorted(overview.groups)):
-        if overview.leader(gid) is not None or is_hidden(overview, gid):
+        if overview.leader(gid) is not None or is_hidden(overview, gid) or not may_give_up(overview, gid):
             continue
         alive, lost = find_survivors(overview, gid)
         if lost and alive:

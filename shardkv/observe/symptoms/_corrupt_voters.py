@@ -35,7 +35,9 @@ def corrupt_voters_advice(replicas: Statuses) -> str:
         cause = f"corrupt replicas cannot lead, and do not vote for {survivor}, because its log is older"
         remedy = _remedy(survivor, corrupt, running)
     if len(running) < len(replicas):
-        remedy = f"start the replicas that are down. Only if that is impossible, {remedy}"
+        start = "start the replicas that are down"
+        is_past_start = all(status.is_past_start for status in running.values())
+        remedy = f"{start}. Only if that is impossible, {remedy}" if is_past_start else start
     return Phrase(f"{cause}. To repair that, {remedy}")
 
 

@@ -9,7 +9,7 @@ off, so the advice to start it always has a condition.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum, auto
 from math import ceil
 from statistics import median
@@ -19,6 +19,7 @@ from shardkv.observe.symptoms._corrupt_voters import corrupt_voters_advice, surv
 from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.pods import any_pod
 from shardkv.observe.symptoms.tls_problems import tls_problems
+from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
 from shardkv.wire.util.text import format_size, format_time, plural
 
@@ -38,6 +39,7 @@ NO_USERS = (
 )
 FREE_SPACE = "Free some space there"
 START_IF_STOPPED = "start it if it has stopped. If it runs, it is frozen or cut off: read its log"
+LATER_ADVICE = "If this lasts for a minute, a last resort appears here"
 
 
 class ProblemKind(StrEnum):
@@ -352,16 +354,23 @@ def describe_repair(corruption: Damage) -> str:
 
 def restart_advice(address: str, leader: ReplicaStatus | None) -> str:
     """Advice for an unreachable replica, given the status of its group's leader."""
+    start = START_IF_STOPPED + _local_start_advice([address])
     if not leader:
-        return START_IF_STOPPED
+        return start
     number = next((node for node, at in leader.members.voters.items() if at == address), "")
     if not number:
-        return START_IF_STOPPED
+        return start
     text = (
-        f"{START_IF_STOPPED}. If its disk is lost, start it on an empty directory, then run "
+        f"{start}. If its disk is lost, start it on an empty directory, then run "
         f"`shardkv admin member replace {leader.gid} {number} {number}={address}`"
     )
     return Phrase(text, ["replace"])
+
+
+def _local_start_advice(addresses: Collection[str]) -> str:
+    """A further sentence for replicas that may belong to a local cluster, whose addresses are loopback."""
+    is_local = bool(addresses) and all(is_loopback(address.rpartition(":")[0]) for address in addresses)
+    return ". On a local cluster, `shardkv up --detach` starts what has stopped" if is_local else ""
 
 
 # ---- Problems of one group
@@ -407,16 +416,19 @@ def unseen_leader_problem(name: str, follower: ReplicaStatus) -> Problem:
 
 
 def no_leader_problem(
-    name: str, gid: int, replicas: Statuses, awaits_rebuild: bool = False, is_last: bool = False
+    name: str, replicas: Statuses, *, may_recover: bool = False, if_silent: str = ""
 ) -> Problem:
-    """Report a group without a reachable leader, with recovery steps if its quorum may be lost."""
+    """Report a group without a reachable leader.
+
+    With `may_recover`, a lost quorum gets the steps of a recovery. `if_silent` is a further sentence for the
+    case that no replica has survived.
+    """
     intact = {address: status for address, status in reachable(replicas).items() if not status.has_wrong_disk}
     if not intact:
         addresses = ", ".join(replicas) or "none is known"
         text = f"{name} has no leader that replies: start its replicas ({addresses}) if they have stopped"
-        if gid:
-            text += f". If all of their disks are lost, {lost_group_advice(gid, awaits_rebuild, is_last)}"
-        return Problem(ProblemKind.SILENT_GROUP, text, facts=["silent"], addresses=replicas)
+        text += _local_start_advice(replicas) + (f". {if_silent}" if if_silent else "")
+        return Problem(ProblemKind.SILENT_GROUP, text, facts=["silent", if_silent], addresses=replicas)
     survivor = max(intact, key=lambda address: survivor_rank(intact[address]))
     voters = intact[survivor].members.voters
     present = {str(status.replica) for status in intact.values()}
@@ -425,10 +437,15 @@ def no_leader_problem(
         advice = election_advice(replicas)
         return Problem(ProblemKind.NO_LEADER, f"{name} has no leader that replies: {advice}", facts=[advice])
     verb, pronoun = ("is", "it") if len(lost) == 1 else ("are", "them")
+    text = (
+        f"{name} has no leader that replies, because it has no majority: {', '.join(lost)} {verb} down or "
+        f"without the old disk. Start or restart {pronoun} on the old data{_local_start_advice(replicas)}"
+    )
+    if not may_recover:
+        return Problem(ProblemKind.NO_MAJORITY, f"{text}. {LATER_ADVICE}", facts=["later"], addresses=lost)
     return Problem(
         ProblemKind.NO_MAJORITY,
-        f"{name} has no leader that replies, because it has no majority: {', '.join(lost)} {verb} down or "
-        f"without the old disk. Start or restart {pronoun} on the old data. Only if that is lost for good, "
+        f"{text}. Only if the old data is lost for good, "
         f"stop the replica at {survivor}, the best survivor that replies (on a local cluster, use "
         f"`shardkv down`). Run `shardkv recover DATA --writes-may-be-lost --address {survivor}` with its "
         "directory as DATA, and start it again",

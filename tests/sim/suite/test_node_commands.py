@@ -12,6 +12,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes import planner
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.status import START_SECONDS
 from tests.cluster.sharded_data import all_there, fill
 from tests.helpers.cases import cases
 from tests.sim.faults.lost_data import give_up
@@ -168,6 +169,8 @@ async def drain_and_lose(world, disks_by_group):
 async def test_status_names_the_recovery_of_a_drained_group_without_a_majority(world):
     command = Console(world).type
     await drain_and_lose(world, {2: 2})
+    assert "shardkv recover" not in (await command("status")).stdout, "an election looks the same at first"
+    await asyncio.sleep(START_SECONDS)
     assert "shardkv recover" in (await command("status")).stdout
     assert (await command("admin", "leave", "2", "--data-is-lost", "--yes")).exit_code
 
@@ -184,6 +187,7 @@ async def test_drained_groups_that_have_lost_all_disks_can_be_declared_lost(worl
     command = Console(world).type
     values = await fill(world)
     await drain_and_lose(world, {2: 3, 3: 3})
+    await asyncio.sleep(START_SECONDS)
     assert "shardkv admin leave 2 --data-is-lost" in (await command("status")).stdout
     refused = await command("admin", "leave", "2", "--data-is-lost", "--yes")
     assert refused.exit_code and "leave 2 3 --data-is-lost" in refused.stderr
@@ -236,7 +240,7 @@ def test_the_loss_of_the_last_group_is_accepted_once_another_is_added_as_advised
         for replica in world.running(1):
             world.lose_directory(world.node_of(replica), replica.replica)
         world.invariants.forget(1)
-        await asyncio.sleep(3)
+        await asyncio.sleep(START_SECONDS + 3)
         status = (await command("status")).stdout
         assert "once you have added another group" in status
         assert ("add a group, and then run `shardkv admin leave 1" in status) == has_left
@@ -274,7 +278,7 @@ async def test_status_does_not_advise_the_loss_of_a_group_that_the_rebuilt_map_l
     for replica in filter(world.is_intact, world.running(2)):
         world.lose_directory(world.node_of(replica), replica.replica)
     world.invariants.forget(2)
-    await asyncio.sleep(10)
+    await asyncio.sleep(START_SECONDS + 10)
 
     status = (await command("status")).stdout
     assert "The rebuilt map does not depend on this group" in status and "--data-is-lost" not in status
