@@ -350,8 +350,9 @@ TABLE = (
     Call("shard.serves", ServerKind.GROUP, Permission.NODE),
     # It resolves the transactions of unreachable clerks.
     Call("shard.settle", ServerKind.GROUP, Permission.NODE),
-    # Only replicas of the same group may call it.
+    # Only replicas of the same group may call the next two.
     Call("shard.waiters", ServerKind.GROUP, Permission.NODE, is_background=True),
+    Call("shard.reads", ServerKind.GROUP, Permission.NODE, is_background=True),  # A follower reports its load.
     Call("kv.holdings", ServerKind.GROUP, Permission.NODE),  # Only controllers may call it.
     Call("kv.users", ServerKind.GROUP, Permission.NODE),  # Only replicas of the same group may call it.
     # Raft messages, which only replicas of the same group may send.

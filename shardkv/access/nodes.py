@@ -32,8 +32,8 @@ def node_denial(
         return "processes of the cluster may not make this call"
     if method == RAFT_METHOD and member.group != callee.group:
         return f"{member} may send Raft messages to its own group only, not to {callee}"
-    if method == "shard.waiters" and member.group != callee.group:
-        return f"{member} may only report blocked reads to its own group"
+    if method in ("shard.waiters", "shard.reads") and member.group != callee.group:
+        return f"{member} may only report reads to its own group"
     if method == "kv.users" and member.group != callee.group:
         return f"{member} may only copy the users from its own group"
     if method == RELAY and member.group != callee.group:

@@ -39,6 +39,7 @@ OWN_GROUP_ONLY = {
     "kv.holdings",
     "kv.users",
     "shard.waiters",
+    "shard.reads",
     "raft.members",
     "raft.report",
     "kv.transfer",

@@ -209,6 +209,8 @@ SCAN_BROKEN = frame(frames.READ, (SCAN_OP, b"app/", b"?"), (GET, b"other", b""))
         (node(2), "ctl.claim", b"\xff", False),
         (node(1), "shard.waiters", b"", True),
         (node(2), "shard.waiters", b"", False),
+        (node(1), "shard.reads", b"", True),
+        (node(2), "shard.reads", b"", False),
         *((node(group), "node.relay", relayed("shard.serves"), group == 1) for group in (0, 1, 2)),
         (caller("root"), "node.relay", relayed("shard.serves"), False),
         (caller("root"), "node.forward", relayed("kv.status"), False),

@@ -252,6 +252,7 @@ async def test_servers_reply_to_any_bytes(world: World) -> None:
         "kv.stale",
         "shard.serves",
         "shard.waiters",
+        "shard.reads",
         "node.relay",
         "node.forward",
         "ctl.query",

@@ -22,9 +22,10 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS
 from shardkv.server.reports.disks import DiskSurvey
+from shardkv.server.reports.follower_reads import FollowerReads, report_reads
 from shardkv.server.reports.key_survival import KeySurvival
 from shardkv.server.reports.sizes import ShardSizes
-from shardkv.server.service import Service
+from shardkv.server.service import CallHandler, Service
 from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS, WriteBacklog
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
@@ -37,7 +38,8 @@ from shardkv.state.shard_load import MAX_KEY_BYTES, ShardWork
 from shardkv.state.values import value_in
 from shardkv.storage.engine import Engine, is_known_empty
 from shardkv.storage.tombstones import TooManyTombstones
-from shardkv.wire.calls import Dialer
+from shardkv.wire.calls import Dialer, ok_reply
+from shardkv.wire.rpc.dialer import start_call_of
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 
@@ -119,7 +121,7 @@ class _Window:
 
 
 class LoadReporter(Service):
-    """Sends the load reports of one replica while it leads."""
+    """Sends the load reports of one replica while it leads, and its reads while it follows."""
 
     def __init__(
         self,
@@ -133,6 +135,9 @@ class LoadReporter(Service):
     ) -> None:
         """`sample_cpu` is `GroupHost.sample_cpu`."""
         self._replica, self._machine, self._controller = replica, machine, controller
+        self._dialer = dialer
+        self._follower_reads = FollowerReads(machine)
+        self._reset_at = 0.0  # When the load counters began their window.
         self._survey = DiskSurvey(replica, dialer)
         self._sizes = sizes
         self._number = 0  # The sequence number of the last report.
@@ -145,12 +150,29 @@ class LoadReporter(Service):
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
+        self._reset_at = loop.time()
         probes = self.latency.probe_forever(lambda: self._replica.is_leader)
         self._tasks = [loop.create_task(work) for work in (self._report_forever(), probes)]
         self._sizes.start(lambda: self._replica.is_leader)
 
     async def stop(self) -> None:
         await cancel_and_wait(*self._tasks)
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"shard.reads": self._on_reads}
+
+    async def _on_reads(self, payload: bytes) -> bytes:
+        self._follower_reads.add(ctl.LoadReport.FromString(payload), asyncio.get_running_loop().time())
+        return ok_reply(b"")
+
+    def _send_reads(self, now: float) -> None:
+        """Report this window's reads to the leader, if there were any."""
+        report = report_reads(self._machine, now - self._reset_at, OPTIONS.max_sampled_shards)
+        leader = self._replica.leader_address if report.shards and not self._replica.is_leader else ""
+        # Below that level, the leader may be of 0.17, and would log the call as denied. Delete in 0.19.
+        if leader and self._machine.has_cluster_time:
+            payload = report.SerializeToString()
+            start_call_of(self._dialer)(leader, "shard.reads", payload, CALL_SECONDS, lambda reply: None)
 
     async def _report_forever(self) -> None:
         loop = asyncio.get_running_loop()
@@ -159,6 +181,7 @@ class LoadReporter(Service):
         idle_reports = 0  # The number of consecutive reports without load or change.
         while True:
             await asyncio.sleep(seconds)
+            self._follower_reads.count_until(loop.time())
             is_idle = idle_reports >= OPTIONS.idle_after_reports
             if window is not None and is_idle and self._can_postpone(window, loop.time()):
                 seconds = min(OPTIONS.idle_poll_seconds, window.started_at + OPTIONS.idle_seconds - loop.time())
@@ -168,7 +191,8 @@ class LoadReporter(Service):
                 window = None
                 idle_reports = 0
                 self._reported_at = -math.inf
-                self._reset_counters()
+                self._send_reads(loop.time())
+                self._reset_counters(loop.time())
                 continue
             if window is None or window.term != self._replica.term:
                 # Other replicas have led in between, and served the clients' reads. Start a new window.
@@ -196,7 +220,7 @@ class LoadReporter(Service):
             and (window.term, window.num) == (self._replica.term, ownership.config_num)
             and self._replica.is_leader
             and self._migration_peers() == frozenset()
-            and all(loads[shard].work == stats.work for shard, stats in window.stats.items())
+            and all(loads[shard].group_work == stats.work for shard, stats in window.stats.items())
         )
 
     def _record_delivery(self, now: float) -> None:
@@ -210,22 +234,22 @@ class LoadReporter(Service):
     def _start_window(self, now: float, stats: dict[int, _ShardStats]) -> _Window:
         machine = self._machine
         self.latency.begin_window(now)
-        served = self._reset_counters()
+        served = self._reset_counters(now)
         window = _Window(now, self._replica.term, machine.ownership.config_num, self._migration_peers())
         for shard, descriptor in served.items():
             load = machine.loads[shard]
             before = stats.get(shard)
             if before is None or (before.start, before.end) != (descriptor.start, descriptor.end):
                 before = _ShardStats(descriptor.start, descriptor.end, bytes_in=load.bytes_in)
-            before.work = load.work
+            before.work = load.group_work
             window.stats[shard] = before
         return window
 
-    def _reset_counters(self) -> dict[int, ShardDescriptor]:
+    def _reset_counters(self, now: float) -> dict[int, ShardDescriptor]:
         """Start a new window for the load counters, and return the served shards. A follower counts and samples
         as the leader does, so it must reset its counters too.
         """
-        machine = self._machine
+        machine, self._reset_at = self._machine, now
         served = {
             descriptor.shard: descriptor
             for descriptor in machine.ownership.descriptors.values()
@@ -257,7 +281,7 @@ class LoadReporter(Service):
     def _report(self, window: _Window, now: float) -> ctl.LoadReport:
         machine, descriptors = self._machine, self._machine.ownership.descriptors
         work_by_shard = {
-            shard: machine.loads[shard].work - stats.work
+            shard: machine.loads[shard].group_work - stats.work
             for shard, stats in window.stats.items()
             if shard in descriptors and descriptors[shard].serves
         }
