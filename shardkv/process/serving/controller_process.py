@@ -90,7 +90,6 @@ class ControllerProcess(ServerProcess):
             self._audit,
             GrpcServices([CONTROLLER], self._add_grpc_services, max_servers=1),
             batch_handler=None,
-            controls_nodes=lambda: bool(server.machine.nodes.founding),
         )
 
     async def _inherit_archive_record(self) -> None:

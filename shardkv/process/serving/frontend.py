@@ -46,12 +46,9 @@ class Frontend:
         audit: AuditLog,
         grpc: GrpcServices,
         batch_handler: BatchHandler | None,
-        controls_nodes: Callable[[], bool],
     ) -> None:
-        """`controls_nodes` returns whether the server is a controller of a cluster of nodes."""
         options, metrics, certificates = resources.options, resources.metrics, resources.certificates
         self._resources, self._server, self._authorizer = resources, server, authorizer
-        self._controls_nodes = controls_nodes
         self.health = Health(server.replica, grpc.names, lambda: authorizer.has_users)
 
         def add_services(grpc_server: Any) -> None:
@@ -111,7 +108,6 @@ class Frontend:
             resources.dialer,
             resources.interfaces.rng,
             page_context,
-            self._controls_nodes,
         )
 
     def _announce_abandoned(self) -> bytes:

@@ -74,7 +74,6 @@ class GroupProcess(ServerProcess):
             self._audit,
             GrpcServices(names, self._add_grpc_services, pool_size(max_descriptors)),
             batch_handler=timed_batches(server.start_call, metrics.call_observer),
-            controls_nodes=lambda: False,
         )
 
         metrics.export(partial(resolver_metrics, server.resolver.decided))

@@ -109,12 +109,8 @@ class Listeners:
         dialer: TcpDialer,
         rng: Random,
         context: TlsContextFactory,
-        controls_nodes: Callable[[], bool],
     ) -> None:
-        """Open the listener for the web page, if one is configured. Raises CannotStart.
-
-        `controls_nodes` returns whether the server is a controller of a cluster of nodes.
-        """
+        """Open the listener for the web page, if one is configured. Raises CannotStart."""
         options = self._options
         if not options.web:
             return
@@ -140,10 +136,10 @@ class Listeners:
             return other_machine_denial(address, "--web-open")
 
         async def fetch(with_sizes: bool) -> Overview:
-            """For a browser, a cluster of nodes is also diagnosed while the controllers have no majority."""
+            """For a browser, the cluster is also diagnosed while the controllers have no majority."""
             if not with_sizes:  # Only the history of the load needs this overview.
                 return await view.overview(with_sizes=False)
-            return await (view.diagnosis() if controls_nodes() else view.checked_overview())
+            return await view.diagnosis()
 
         names = {
             socket.gethostname(),
