@@ -530,6 +530,9 @@ class ReplicaStatus(Document):
     operations: int = 0
     shards: dict[int, ShardStatus] = {}
     arrivals: dict[int, Arrival] = {}  # By shard. A brief status has none.
+    # The reads and writes since the replica started. They include those of shards that have left.
+    total_reads: int | None = None
+    total_writes: int | None = None
     brief: BriefShards = BriefShards()  # It is empty in a full status.
     needed_free_bytes: int = 0  # A replica sends this while its compactions wait for so much free space.
     scrub: ScrubProgress = ScrubProgress()

@@ -22,7 +22,7 @@ from shardkv.wire.status import ReplicaStatus, ShardStatus, reachable
 from shardkv.wire.util.steps import Steps, run_at_once
 
 KINDS = ("reads", "writes")
-ALL_SHARDS = 0  # This stands for a shard in the counters of a brief status, which has only sums.
+ALL_SHARDS = 0  # This stands for a shard in counters that have only sums.
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +66,8 @@ def percentile(counts: Sequence[int], quantile: float) -> float | None:
 class _Counters(NamedTuple):
     """The counters of one replica, by kind."""
 
-    # Each served shard has its own count. A sum over the shards would shrink when one of them leaves, which
-    # would look like a restart. The sums in a brief status do not shrink.
+    # A replica of 0.17 may report only a count for each shard. A sum over those would shrink when a shard
+    # leaves, which would look like a restart.
     operations: dict[str, dict[ShardId, int]]
     latency: dict[str, list[int]]
 
@@ -129,6 +129,10 @@ class LoadTracker:
 def _counters_of(status: ReplicaStatus) -> _Counters:
     """Writes count only at the leader, because every replica applies them."""
     kinds = KINDS if status.is_leader else ("reads",)
+    totals = {"reads": status.total_reads, "writes": status.total_writes}
+    if status.total_reads is not None:
+        return _Counters({kind: {ALL_SHARDS: totals[kind] or 0} for kind in kinds}, status.latency)
+    # The rest is for replicas of 0.17, whose rates miss a shard as it moves. Delete in 0.19.
     if status.brief:
         return _Counters({kind: {ALL_SHARDS: getattr(status.brief, kind)} for kind in kinds}, status.latency)
     served = {id: shard for id, shard in status.shards.items() if shard.state not in ("PULLING", "FROZEN")}

@@ -43,11 +43,11 @@ class ShardStatusService(Service):
             for row in status.shards.values():
                 if row.is_served:
                     row.state = "RECOVERING"
+        reads, writes = map(request.visibility.round_counter, self._totals.update(self._machine.loads.values()))
+        status.total_reads, status.total_writes = reads, writes
         if request.is_brief:
             status = abbreviate(status, self._replica.is_leader)
-            reads, writes = self._totals.update(self._machine.loads.values())
-            status.brief.reads = request.visibility.round_counter(reads)
-            status.brief.writes = request.visibility.round_counter(writes)
+            status.brief.reads, status.brief.writes = reads, writes
         elif not request.visibility.prefixes and (arrivals := self._tasks.arrivals()):
             status.arrivals = arrivals  # Their sizes would tell a restricted user about the keys of others.
         self._add_boundaries(status.shards)
