@@ -152,12 +152,14 @@ class ShardLoad(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., work: _Optional[int] = ..., size: _Optional[int] = ..., middle: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., waits: bool = ..., loses_keys: bool = ...) -> None: ...
 
 class HeatReply(_message.Message):
-    __slots__ = ("rows", "columns")
+    __slots__ = ("rows", "columns", "public_rows")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     COLUMNS_FIELD_NUMBER: _ClassVar[int]
+    PUBLIC_ROWS_FIELD_NUMBER: _ClassVar[int]
     rows: _containers.RepeatedScalarFieldContainer[bytes]
     columns: _containers.RepeatedCompositeFieldContainer[HeatColumn]
-    def __init__(self, rows: _Optional[_Iterable[bytes]] = ..., columns: _Optional[_Iterable[_Union[HeatColumn, _Mapping]]] = ...) -> None: ...
+    public_rows: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, rows: _Optional[_Iterable[bytes]] = ..., columns: _Optional[_Iterable[_Union[HeatColumn, _Mapping]]] = ..., public_rows: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class HeatColumn(_message.Message):
     __slots__ = ("at_ms", "work")

@@ -21,7 +21,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance import rules
 from shardkv.shardctrler.balance.decision import BalanceOperation, ClusterStatistics, Decision
 from shardkv.shardctrler.balance.disks import Disk
-from shardkv.shardctrler.balance.heat import HeatMap
+from shardkv.shardctrler.balance.heat import HeatMap, shard_rows
 from shardkv.shardctrler.balance.loads import LoadStatistics, PackedLoads, Window
 from shardkv.shardctrler.balance.modes import DRY_RUN, OFF
 from shardkv.shardctrler.balance.options import OPTIONS
@@ -36,7 +36,6 @@ from shardkv.wire.util.tasks import cancel_and_wait
 log = logging.getLogger(__name__)
 
 MAX_OPERATIONS_IN_STATUS = 20  # The status shows this many of the latest operations.
-HEAT_ROWS = 32  # The approximate maximum number of key ranges in the heat map.
 # Reports are truncated to this many shards, sampled keys per shard, and bytes per key. A correct group never
 # sends more.
 MAX_REPORTED_SHARDS, MAX_SAMPLED_KEYS, MAX_KEY_BYTES = 256, 128, 4096
@@ -274,8 +273,10 @@ class Balancer:
     def heat(self, visibility: KeyVisibility = ALL_KEYS) -> pb.HeatReply:
         """The heat map of the load since this replica became the leader. Raises NotLeader."""
         self._check_leadership()
-        rows, works = visibility.redact_heat(*self._heat.grid(HEAT_ROWS))
-        reply = pb.HeatReply(rows=rows)
+        shards = self._machine.config.in_order
+        public = shard_rows(shards)
+        rows, works = visibility.redact_heat(*self._heat.grid(shards), public)
+        reply = pb.HeatReply(rows=rows, public_rows=public)
         for column, work in zip(self._heat.columns, works, strict=True):
             reply.columns.add(at_ms=column.date_ms, work=work)
         return reply

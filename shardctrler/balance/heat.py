@@ -1,38 +1,49 @@
 """The heat map of the load over keys and time, downsampled to a small grid. Pure.
 
-A column is a period of time. Its bands divide the key space according to the load: a quiet shard shares a band
-with its neighbours, and a busy shard is divided into several by its sampled keys. When there are too many
-columns, they are merged in pairs, and later columns cover twice the time. So a quarter of an hour is shown in
-steps of 10 s, and a day in steps of about a quarter of an hour.
+A column is a period of time, and holds its load as *points*: the sampled keys of the shards, each with its
+share of the load. A shard without samples is one point at its start. When there are too many columns, they are
+merged in pairs, and later columns cover twice the time. So a quarter of an hour is shown in steps of 10 s, and
+a day in steps of about a quarter of an hour.
+
+A cell of the grid is the sum of the points in its row. The rows are the shards, or equally many shards each.
+They are not cut to equal loads, because all would then have the same colour. To name the keys of a busy row,
+the prefix that has nearly all of its load becomes a row of its own.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from math import ceil
 
 from shardkv.shardctrler.balance.loads import ShardLoad
-from shardkv.shardctrler.shard_map import Shard, shortest_separator
+from shardkv.shardctrler.balance.split_keys import common_prefix
+from shardkv.shardctrler.shard_map import Shard
+from shardkv.wire.kv.frames import after_prefix
 
 # The time that a column covers until columns are first merged.
 FIRST_STEP_MS = 10_000
 MAX_COLUMNS = 96
-# Neighbouring bands are joined while together they have at most 1/BANDS_PER_COLUMN of the load.
-BANDS_PER_COLUMN = 32
-MAX_BANDS_PER_SHARD = 4  # A shard with sampled keys is divided into up to this many bands.
-# The start keys of bands are truncated to this length.
-MAX_KEY_BYTES = 64
+# Neighbouring points are joined while together they have at most 1/POINTS_PER_COLUMN of the load.
+POINTS_PER_COLUMN = 256
+MAX_KEY_BYTES = 256  # Sampled keys are truncated to this length, but never to below the start of their shard.
+MAX_SHARD_ROWS = 24  # With more shards, a row has several.
+MAX_HOT_PREFIXES = 4  # This many of the busiest rows may be divided at a prefix, each into up to three.
+HOT_FRACTION = 0.8  # A prefix needs this much of its row's load, so that it is drawn as dark as the row.
+MIN_HOT_WORK = 64.0  # A row with less work per second has too few samples to show a prefix.
+SEARCHED_COLUMNS = 8  # The search for a prefix reads this many of a row's busiest columns.
 SHARDS_PER_YIELD = 250  # `HeatMap.record_column` yields after this many shards.
 
-Band = tuple[bytes, float]  # A start key and a load. A band ends where the next one starts.
+Point = tuple[bytes, float]  # A key and a load.
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
     at_ms: int  # When the column's period began, by the replicated clock.
     date_ms: int  # The same by the wall clock, for people.
-    bands: list[Band]  # The first band starts at the empty key.
+    points: list[Point]  # They are in key order.
 
 
 class HeatMap:
@@ -48,7 +59,7 @@ class HeatMap:
     def record_column(
         self,
         now_ms: int,
-        shards: Iterable[Shard],
+        shards: Sequence[Shard],
         load_of: Callable[[Shard], ShardLoad | None],
         total: float,
         wall_ms: int = 0,
@@ -59,102 +70,81 @@ class HeatMap:
         column = Column(now_ms, wall_ms or now_ms, [])
         # Append it first, so that `is_due` does not start another column meanwhile.
         self.columns.append(column)
-        bands = column.bands
-        # The load that belongs to this shard, if it was split off its left neighbour after the last report.
-        above: ShardLoad | None = None
+        points: list[Point] = []
         for count, shard in enumerate(shards, 1):
-            load, above = _divide(load_of(shard) or above, shard)
-            keys = sorted(load.keys) if load is not None else []
-            boundaries = [
-                shortest_separator(keys[at - 1], keys[at])
-                for at in sorted(
-                    {n * len(keys) // MAX_BANDS_PER_SHARD for n in range(1, MAX_BANDS_PER_SHARD)} - {0}
-                )
-                if keys[at - 1] < keys[at]
-            ]
-            work = load.work / (len(boundaries) + 1) if load is not None else 0.0
-            for boundary in (shard.start, *boundaries):
-                append_band(bands, boundary[:MAX_KEY_BYTES], work, total / BANDS_PER_COLUMN)
+            load = load_of(shard)
+            if load is not None and load.work:
+                # If the next shard was split off after the last report, this load includes that shard's.
+                is_split = count < len(shards) and load_of(shards[count]) is None
+                keys = [key for key in load.keys if is_split or shard.contains(key)] or [shard.start]
+                # The last byte is dropped, so that no row is named by a whole key.
+                for key in sorted(max(shard.start, key[:-1][:MAX_KEY_BYTES]) for key in keys):
+                    _append_point(points, key, load.work / len(keys), total / POINTS_PER_COLUMN)
             if count % SHARDS_PER_YIELD == 0:
                 yield
+        column.points.extend(average_points([points]))
         if len(self.columns) > MAX_COLUMNS:
             pairs = zip(self.columns[::2], self.columns[1::2], strict=False)
             left = self.columns[-1:] if len(self.columns) % 2 else []
             self.columns = [
-                Column(first.at_ms, first.date_ms, _add_columns(first.bands, second.bands, 0.5))
+                Column(first.at_ms, first.date_ms, average_points([first.points, second.points]))
                 for first, second in pairs
             ] + left
             self.step_ms *= 2
 
-    def grid(self, rows: int) -> tuple[list[bytes], list[list[float]]]:
-        """Reduce the map to at most about `rows` key ranges. Returns their starts, and each column's loads."""
-        combined: list[Band] = [(b"", 0.0)]
-        # Add one column at a time, because all columns together have thousands of boundaries.
-        for column in self.columns:
-            combined = _add_columns(combined, column.bands)
-        starts = [start for start, _ in join_bands(combined, rows // 2)]
-        return starts, [_resample(column.bands, starts) for column in self.columns]
+    def grid(self, shards: Sequence[Shard]) -> tuple[list[bytes], list[list[float]]]:
+        """The start keys of the rows, and each column's load in them. `shards` is the present map."""
+        starts = shard_rows(shards)
+        by_row = zip(*(_divide(column.points, starts) for column in self.columns), strict=True)
+        rows = [sorted(cells, key=_work)[-SEARCHED_COLUMNS:] for cells in by_row]
+        cuts = set()
+        for row in sorted(range(len(rows)), key=lambda row: _work(rows[row][-1]))[-MAX_HOT_PREFIXES:]:
+            if _work(rows[row][-1]) < MIN_HOT_WORK:
+                continue
+            prefix = _hot_prefix(average_points(rows[row]))
+            # The point at a shard's start stands for the whole shard, and not for the keys with that prefix.
+            if shards[bisect_right(shards, prefix, key=lambda shard: shard.start) - 1].start != prefix:
+                cuts |= {key for key in (prefix, after_prefix(prefix)) if bisect_right(starts, key) == row + 1}
+        starts = sorted({*starts, *cuts})
+        return starts, [list(map(_work, _divide(column.points, starts))) for column in self.columns]
 
 
-def _divide(load: ShardLoad | None, shard: Shard) -> tuple[ShardLoad | None, ShardLoad | None]:
-    """Divide a load, by its sampled keys, into the load inside the shard and the load above it."""
-    above = tuple(key for key in load.keys if shard.end and key >= shard.end) if load is not None else ()
-    if load is None or not above:
-        return load, None
-    fraction = len(above) / len(load.keys)
-    inside = tuple(filter(shard.contains, load.keys))
-    return ShardLoad((1 - fraction) * load.work, 0, inside), ShardLoad(fraction * load.work, 0, above)
+def shard_rows(shards: Sequence[Shard]) -> list[bytes]:
+    """The start keys of the rows that are boundaries of shards."""
+    return [shard.start for shard in shards[:: ceil(len(shards) / MAX_SHARD_ROWS)]]
 
 
-def append_band(bands: list[Band], start: bytes, work: float, max_work: float) -> None:
-    """Append a band, or join it with the last one if together they have at most `max_work`."""
-    if not bands or (bands[-1][1] + work > max_work and start > bands[-1][0]):
-        bands.append((start, work))
+def _work(points: Iterable[Point]) -> float:
+    return sum(work for _, work in points)
+
+
+def _divide(points: list[Point], starts: Sequence[bytes]) -> list[list[Point]]:
+    """The points of the row that begins at each of `starts`."""
+    positions = [bisect_left(points, (start,)) for start in starts]
+    return [points[begin:end] for begin, end in pairwise([*positions, len(points)])]
+
+
+def _append_point(points: list[Point], key: bytes, work: float, max_work: float) -> None:
+    """Append a point, or join it with the last one if together they have at most `max_work`."""
+    if points and (points[-1][1] + work <= max_work or key == points[-1][0]):
+        points[-1] = points[-1][0], points[-1][1] + work
     else:
-        bands[-1] = bands[-1][0], bands[-1][1] + work
+        points.append((key, work))
 
 
-def join_bands(bands: Sequence[Band], parts: int = BANDS_PER_COLUMN) -> list[Band]:
-    """Join neighbours while they have at most 1/parts of the load. Returns at most 2 * parts + 1 bands."""
-    max_work = sum(work for _, work in bands) / parts
-    joined: list[Band] = []
-    for start, work in bands:
-        append_band(joined, start, work, max_work)
+def average_points(columns: Sequence[list[Point]]) -> list[Point]:
+    """The mean load of these columns, in at most 2 * POINTS_PER_COLUMN + 1 points."""
+    points = sorted((key, work / len(columns)) for column in columns for key, work in column)
+    max_work = _work(points) / POINTS_PER_COLUMN
+    joined: list[Point] = []
+    for key, work in points:
+        _append_point(joined, key, work, max_work)
     return joined
 
 
-def refine_bands(bands: Sequence[Band], boundaries: Sequence[bytes]) -> list[float]:
-    """The load of the range that begins at each of `boundaries`, which include the bands' start keys.
-
-    A band's load is spread evenly over its pieces.
-    """
-    found: list[float] = []
-    ends = [*(start for start, _ in bands[1:]), None]
-    for (start, work), end in zip(bands, ends, strict=True):
-        count = (len(boundaries) if end is None else bisect_left(boundaries, end)) - bisect_left(
-            boundaries, start
-        )
-        found += [work / count] * count
-    return found
-
-
-def coarsen_bands(boundaries: Sequence[bytes], works: Sequence[float], starts: Sequence[bytes]) -> list[float]:
-    """Coarsen the loads between `boundaries` to the ranges that begin at `starts`."""
-    ends = [*(bisect_left(boundaries, start) for start in starts[1:]), len(boundaries)]
-    begins = [0, *ends[:-1]]
-    return [sum(works[begin:end]) for begin, end in zip(begins, ends, strict=True)]
-
-
-def _resample(bands: Sequence[Band], starts: Sequence[bytes]) -> list[float]:
-    """The load of the bands in the ranges that begin at `starts`."""
-    boundaries = sorted({*starts, *(boundary for boundary, _ in bands)})
-    return coarsen_bands(boundaries, refine_bands(bands, boundaries), starts)
-
-
-def _add_columns(first: Sequence[Band], second: Sequence[Band], factor: float = 1.0) -> list[Band]:
-    """Add the loads of two columns, and multiply the result by `factor`."""
-    boundaries = sorted({boundary for boundary, _ in (*first, *second)})
-    both = zip(refine_bands(first, boundaries), refine_bands(second, boundaries), strict=True)
-    return join_bands(
-        [(boundary, factor * (one + other)) for boundary, (one, other) in zip(boundaries, both, strict=True)]
-    )
+def _hot_prefix(points: Sequence[Point]) -> bytes:
+    """The longest prefix whose points have `HOT_FRACTION` of the load."""
+    sums = list(accumulate((work for _, work in points), initial=0.0))
+    ends = (bisect_left(sums, below + HOT_FRACTION * sums[-1]) for below in sums)
+    spans = [(points[first][0], points[end - 1][0]) for first, end in enumerate(ends) if end < len(sums)]
+    return max((common_prefix(*span) for span in spans), key=len)

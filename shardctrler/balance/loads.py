@@ -16,6 +16,8 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
 from shardkv.wire.util.immutable import immutable
 
+MIN_HEAT_SAMPLES = 32  # A shard that has load keeps at least this many of its latest sampled keys.
+
 
 @immutable
 class ShardLoad:
@@ -106,7 +108,7 @@ class Peak:
     period: int
     works: Sequence[float]
     size: int
-    # These two are from the last report, which may be from the shard's previous group.
+    # These two are from the last reports, which may be from the shard's previous group.
     last_work: float = 0.0
     last_keys: tuple[bytes, ...] = ()
     since_ms: int = 0  # When this leader got the first report of the shard.
@@ -158,7 +160,9 @@ class LoadStatistics:
                 peak.works = (load.work, *peak.works[1:])
             peak.size = load.size
             peak.last_work = load.work
-            peak.last_keys = load.keys
+            # One window of a light load has too few samples for the heat map, so earlier ones fill them up.
+            earlier = peak.last_keys[: max(0, MIN_HEAT_SAMPLES - len(load.keys))] if load.work else ()
+            peak.last_keys = load.keys + earlier
 
     def last_load(self, shard: Shard) -> ShardLoad | None:
         """The last reported load of a shard. During a migration, the target does not report the shard yet."""

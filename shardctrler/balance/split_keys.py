@@ -92,7 +92,7 @@ def find_split_key(shard: Shard, windows: Samples, wanted: float) -> tuple[bytes
         is_balanced = OPTIONS.min_split_fraction <= fraction <= 1 - OPTIONS.min_split_fraction
         if not is_balanced or not _divides_each(sorted_windows, high):
             continue
-        prefix = _common_prefix(low, high)
+        prefix = common_prefix(low, high)
         split_key = boundary_between(low, high)
         if not split_key or not _divides_each(_with_prefix(without_bounds, prefix), split_key):
             continue
@@ -109,7 +109,7 @@ def find_tail_key(windows: Samples) -> bytes:
     no whole key. A carry changes an earlier byte, so the window with the longest common prefix counts.
     """
     largest = max(map(max, windows))
-    common_bytes = max(len(_common_prefix(*_edges(sorted(window)))) for window in windows)
+    common_bytes = max(len(common_prefix(*_edges(sorted(window)))) for window in windows)
     return after_prefix(largest[: min(common_bytes + 1, len(largest) - 1)])
 
 
@@ -168,7 +168,7 @@ def _neighbourhoods(windows: Samples, prefix: bytes) -> Iterator[Samples]:
                 adjacent.append(window[inside.stop])
         if not adjacent:
             return
-        prefix = max((_common_prefix(prefix, key) for key in adjacent), key=len)
+        prefix = max((common_prefix(prefix, key) for key in adjacent), key=len)
 
 
 def _will_be_left_behind(windows: Samples, split_key: bytes) -> bool:
@@ -207,9 +207,9 @@ def _arrives_soon(windows: Samples, old: bytes, new: bytes, target: bytes) -> bo
     "job/5" reads as 500. So the edge has moved by 60 and has 320 to go, which takes about 11 s. That is far
     less than `merge_warmup_ms`, for which a shard must be observed before it can be merged.
     """
-    first = len(_common_prefix(old, new, target))
+    first = len(common_prefix(old, new, target))
     # The digit after the first one that has changed runs through all its values.
-    positions = slice(first, len(_common_prefix(old, new)) + 2)
+    positions = slice(first, len(common_prefix(old, new)) + 2)
     digits = sorted({digit for window in windows for key in window for digit in key[positions]})
 
     def to_number(key: bytes) -> int:
@@ -225,7 +225,7 @@ def _arrives_soon(windows: Samples, old: bytes, new: bytes, target: bytes) -> bo
     return remaining * elapsed_ms < moved * OPTIONS.merge_warmup_ms
 
 
-def _common_prefix(*keys: bytes) -> bytes:
+def common_prefix(*keys: bytes) -> bytes:
     # Whatever the lowest and the highest key share, all keys between them share too.
     low, high = min(keys), max(keys)
     for length, byte in enumerate(low):

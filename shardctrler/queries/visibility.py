@@ -16,10 +16,10 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import prefixes_cover
-from shardkv.shardctrler.balance.heat import coarsen_bands, refine_bands
 from shardkv.shardctrler.shard_map import quote_key
 from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.status import BalancerChange, BalancerStatus, ShardStatus, Undecided
@@ -104,18 +104,17 @@ class KeyVisibility:
         return status | ShardStatus(reads=reads, writes=writes)
 
     def redact_heat(
-        self, starts: Sequence[bytes], works: Sequence[Sequence[float]]
+        self, starts: Sequence[bytes], works: Sequence[Sequence[float]], public: Sequence[bytes]
     ) -> tuple[list[bytes], list[list[float]]]:
-        """Redact a heat map (`HeatMap.grid`): each range between the prefixes becomes one row."""
-        if not self.prefixes:
-            return list(starts), [list(column) for column in works]
-        boundaries = {b"", *self.prefixes, *map(after_prefix, self.prefixes)}
-        kept = sorted(boundaries | {start for start in starts if start.startswith(self.prefixes)})
-        fine = sorted({*kept, *starts})
-        return kept, [
-            coarsen_bands(fine, refine_bands(list(zip(starts, column, strict=True)), fine), kept)
-            for column in works
-        ]
+        """Redact a heat map (`HeatMap.grid`): a row whose start the user may not see joins the one below it.
+
+        `public` has the starts that are boundaries of shards.
+        """
+        known = {b"", *public, *map(after_prefix, self.prefixes)}
+        prefixes = self.prefixes or (b"",)
+        kept = [at for at, start in enumerate(starts) if start in known or start.startswith(prefixes)]
+        spans = list(pairwise([*kept, len(starts)]))
+        return [starts[at] for at in kept], [[sum(column[at:end]) for at, end in spans] for column in works]
 
 
 ALL_KEYS = KeyVisibility()

@@ -1,6 +1,7 @@
 // Line charts of the cluster's history, in SVG. A point is [seconds, reads, writes, read_ms, write_ms].
 "use strict";
 const MARGIN = {left: 46, right: 8, top: 8, bottom: 20};
+const CLOCK_PIXELS = 160;  // No other label of the time axis lies this near to a timestamp at its end.
 const CHARTS = [
   {id: "load", columns: {reads: 1, writes: 2}, format: count, minTop: 4, pointedX: null},
   {id: "latency", columns: {reads: 3, writes: 4}, format: ms, minTop: 1, pointedX: null},
@@ -52,6 +53,7 @@ function drawChart(chart, data) {
   const endLabel = data.isStale ? clock(data.receivedAt) : "now";
   for (let ago = 0; ago <= span; ago += span > 60 ? 60 : 15) {
     const at = x(data.seconds - ago), label = !ago ? endLabel : span > 60 ? `−${ago / 60} min` : `−${ago} s`;
+    if (ago && data.isStale && right - at < CLOCK_PIXELS) continue;
     shapes.push(shape("line", {x1: at, x2: at, y1: bottom, y2: bottom + 4, class: "axis"}),
       shape("text", {x: at, y: height - 3, "text-anchor": ago ? "middle" : "end"}, label));
   }

@@ -2,13 +2,26 @@
 "use strict";
 const LONG_PREFIX = 6;  // A common key prefix of at least this many characters is shown only once.
 const FETCH_TIMEOUT_MS = 10000;
+// A reply takes seconds if other processes hang. Meanwhile, a trivial request checks the page's own controller.
+const PROBE_PERIOD_MS = 1000, PROBE_TIMEOUT_MS = 2000;
+const LONG_KEY = 64, KEY_HEAD = 24, KEY_TAIL = 16;  // A longer key is shown with this many characters of its two ends.
 const byId = id => document.getElementById(id);
 
-// Escapes invisible and bidirectional control characters, as the command line does.
-const visible = text => text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, char => {
-  const code = char.codePointAt(0).toString(16);
-  return code.length > 4 ? "\\U" + code.padStart(8, "0") : code.length > 2 ? "\\u" + code.padStart(4, "0") : "\\x" + code.padStart(2, "0");
-});
+// Escapes a character as the command line does. Above ASCII, "\xNN" would stand for a byte instead.
+function escaped(char) {
+  const code = char.codePointAt(0), [letter, digits] = code > 0xffff ? ["U", 8] : code > 0x7f ? ["u", 4] : ["x", 2];
+  return `\\${letter}${code.toString(16).padStart(digits, "0")}`;
+}
+const visible = text => text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escaped);
+
+// A key arrives as text with escape sequences (`key_text` in document.py). Each counts as one character.
+const characters = key => key.match(/\\x[0-9a-f]{2}|\\u[0-9a-f]{4}|\\U[0-9a-f]{8}|\\\\|./gsu) ?? [];
+
+// Formats a key. White space at its ends is escaped, and a long key loses its middle.
+function keyLabel(key) {
+  const all = characters(key.replace(/^\s|\s$/g, escaped));
+  return (all.length > LONG_KEY ? [...all.slice(0, KEY_HEAD), "…", ...all.slice(-KEY_TAIL)] : all).join("");
+}
 
 // `content` is a text, an element, or a list of them. Keys are untrusted input, so text never becomes HTML.
 function element(tag, content = [], cls = "") {
@@ -18,14 +31,19 @@ function element(tag, content = [], cls = "") {
   return node;
 }
 
-// Replaces only the children that differ, so that a selection, a tooltip or an animation survives an update.
+// Changes only what differs, so that the focus, a selection, a tooltip or an animation survives an update.
 function update(parent, children) {
   const old = [...parent.childNodes];
   children.forEach((child, at) => {
-    if (!old[at]) parent.append(child);
-    else if (old[at].isEqualNode(child)) return;
-    else if (child.childNodes.length && old[at].cloneNode().isEqualNode(child.cloneNode())) update(old[at], [...child.childNodes]);
-    else old[at].replaceWith(child);
+    const node = old[at];
+    if (!node) parent.append(child);
+    else if (node.isEqualNode(child)) return;
+    else if (node.nodeName !== child.nodeName || child instanceof Text) node.replaceWith(child);
+    else {
+      for (const name of node.getAttributeNames()) if (!child.hasAttribute(name)) node.removeAttribute(name);
+      for (const {name, value} of child.attributes) node.setAttribute(name, value);
+      update(node, [...child.childNodes]);
+    }
   });
   for (const extra of old.slice(children.length)) extra.remove();
 }
@@ -48,21 +66,37 @@ const ms = time => time === null ? "–" : `${time < 100 ? time.toFixed(1) : cou
 const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 // A time in UTC and with its zone, so that it can be pasted into options such as `--at`.
 const clock = time => new Date(time).toISOString().replace(/\.\d+/, "");
-const describeRange = (start, end) => `from ${start || "the first key"} to ${end || "the last key"}`;
+const describeRange = (start, end) => `from ${keyLabel(start) || "the first key"} to ${keyLabel(end) || "the last key"}`;
 
 function commonPrefix(keys) {
   let length = keys.length > 1 ? keys[0].length : 0;
   for (const key of keys) while (!key.startsWith(keys[0].slice(0, length))) length--;
-  const prefix = length ? keys[0].slice(0, length) : "";
+  // The prefix must not end inside an escape sequence.
+  const prefix = characters(keys[0] ?? "").filter(char => (length -= char.length) >= 0).join("");
   return visible(prefix).length >= LONG_PREFIX ? prefix : "";
 }
 // Labels the boundary at which a range begins. `prefix` is the common prefix of all boundaries.
-const boundaryLabel = (key, prefix) => key ? (prefix && "…") + key.slice(prefix.length) : "first key";
+const boundaryLabel = (key, prefix) => key ? (prefix && "…") + keyLabel(key.slice(prefix.length)) : "first key";
 
 async function fetchJson(path, timeoutMs = FETCH_TIMEOUT_MS) {
-  const response = await fetch(path, {signal: AbortSignal.timeout(timeoutMs)}), body = await response.json();
-  if (!response.ok && !body.outage) throw new Error(body.error || response.statusText);
-  return body;
+  const request = new AbortController(), silent = new Error("the controller that serves this page does not reply");
+  const deadline = setTimeout(() => request.abort(new Error(`no reply within ${timeoutMs / 1000} s`)), timeoutMs);
+  // A browser rejects a path that is relative to a page whose address has a login. `location` omits the login.
+  const send = (to, options) => fetch(new URL(to, location.href), options);
+  const probes = setInterval(() => send("./", {method: "HEAD", signal: AbortSignal.timeout(PROBE_TIMEOUT_MS)})
+    .catch(() => request.abort(silent)), PROBE_PERIOD_MS);
+  try {
+    const response = await send(path, {signal: request.signal});
+    clearInterval(probes);
+    const body = await response.json();
+    if (!response.ok && !body.outage) throw new Error(body.error || response.statusText);
+    return body;
+  } catch (error) {
+    throw request.signal.reason ?? (error instanceof TypeError ? silent : error);
+  } finally {
+    clearTimeout(deadline);
+    clearInterval(probes);
+  }
 }
 
 async function poll(path, periodMs, onData, onError) {

@@ -11,20 +11,21 @@ from dataclasses import asdict, replace
 from itertools import islice
 from typing import Any
 
-from shardkv.observe.collecting.controller_view import ShardCounters
+from shardkv.observe.collecting.controller_view import ShardCounters, group_counters
 from shardkv.observe.collecting.group_load import Load
 from shardkv.observe.collecting.node_reports import NodeReports, report_rows
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import balancer_notes, headline, problem_steps
 from shardkv.observe.diagnosing.folding import fold_lines, fold_problems, has_many_groups
 from shardkv.observe.diagnosing.levels import describe_levels
+from shardkv.observe.diagnosing.migrations import PHASES
 from shardkv.observe.diagnosing.node_summary import node_notes, node_rows
 from shardkv.observe.diagnosing.verdict import health_steps, is_map_known, problems_json
 from shardkv.observe.symptoms.backup_problems import backup_age_seconds
 from shardkv.observe.symptoms.replica_problems import Problem
 from shardkv.observe.symptoms.slow_parts import slow_notes
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility, round_up
-from shardkv.shardctrler.shard_map import Config, Shard
+from shardkv.shardctrler.shard_map import Config, Gid, Shard
 from shardkv.web.history import HistoryOptions, Point, visible_rate
 from shardkv.wire.status import ReadSnapshots, ReplicaStatus, ShardStatus, Statuses
 from shardkv.wire.util.document import Json
@@ -103,7 +104,7 @@ def page_steps(
     yield
     folded = _folded(overview, found) if has_many_groups(overview) else None
     yield
-    shards = None if overview.is_brief else list(shard_rows(overview.config, _counters_in(overview)))
+    shards = None if overview.is_brief else list(shard_rows(overview.config, _counters_in(overview), moves))
     leaving = overview.leaving
     return {
         "cluster": cluster,
@@ -143,7 +144,15 @@ def _moves(overview: Overview, assigned: Mapping[int, Shard]) -> Steps[list[Json
     for gid in sorted(overview.groups):
         yield
         moves += [
-            {"shard": shard, "gid": gid, "state": row.state, "copying": row.copying, "why": row.why}
+            {
+                "shard": shard,
+                "gid": gid,
+                "state": row.state,
+                "copying": row.copying,
+                "phase": PHASES.get(row.copying, row.copying),
+                "seconds": row.copied_seconds,
+                "why": row.why,
+            }
             for shard, row in overview.shards(gid).items()
             if row.state != "RECOVERING"  # The verdict reports a recovery.
             # A group that serves a shard of another owner has not applied the move yet. A shard that the map
@@ -184,34 +193,39 @@ def _reported_nodes(reports: NodeReports) -> list[dict[str, Any]]:
     ]
 
 
-def _key_text(key: bytes) -> str:
-    return key.decode(errors="backslashreplace")
+def key_text(key: bytes) -> str:
+    """A key without loss: a byte that is not UTF-8 becomes `\\xNN`, and a backslash is doubled."""
+    return key.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
 
 
 def _counters_in(overview: Overview) -> ShardCounters:
-    return {
-        gid: {id: shard.counters_json() for id, shard in leader.shards.items()}
-        for gid, leader in overview.leaders().items()
-    }
+    return {gid: group_counters(overview.groups[gid]) for gid in overview.leaders()}
 
 
-def shard_rows(config: Config, counters: ShardCounters, visibility: KeyVisibility = ALL_KEYS) -> Iterator[Json]:
-    """The items of `shards`, in key order."""
+def shard_rows(
+    config: Config, counters: ShardCounters, moves: Iterable[Json], visibility: KeyVisibility = ALL_KEYS
+) -> Iterator[Json]:
+    """The items of `shards`, in key order. A moving shard has its owner's state and its source's figures."""
+    sources = {move["shard"]: move["gid"] for move in moves if move["state"] in ("SERVING", "LENDING")}
     for shard in config.in_order:
-        row = {"id": shard.id, "start": _key_text(shard.start), "end": _key_text(shard.end), "gid": shard.gid}
-        yield row | _at_owner(shard, counters, visibility)
+        row = {"id": shard.id, "start": key_text(shard.start), "end": key_text(shard.end), "gid": shard.gid}
+        row |= _at_group(shard, shard.gid, counters, visibility)
+        if source := sources.get(shard.id):
+            row |= _at_group(shard, source, counters, visibility) | {"state": row["state"], "served_by": source}
+        yield row
 
 
-def _at_owner(shard: Shard, counters: ShardCounters, visibility: KeyVisibility) -> Json:
-    """The state and counters of a shard, as its owner's leader reports them."""
-    if shard.gid not in counters:
+def _at_group(shard: Shard, gid: Gid, counters: ShardCounters, visibility: KeyVisibility) -> Json:
+    """The state and counters of a shard, as a group reports them."""
+    if gid not in counters:
         return {"state": "UNKNOWN"}
-    row = counters[shard.gid].get(shard.id)
+    row = counters[gid].get(shard.id)
     if row is None:  # The group has not applied that configuration yet.
         return {"state": "AWAITED"}
     if not visibility.prefixes:
         return row
-    return vars(visibility.redact_shard(shard.start, shard.end, ShardStatus(**row)))
+    redacted = vars(visibility.redact_shard(shard.start, shard.end, ShardStatus(**row)))
+    return {name: redacted[name] for name in row}
 
 
 def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:

@@ -4,12 +4,13 @@ const PERIOD_MS = 5000, HINT = "Point at the heat map to read the load of a key 
 const LABEL_PIXELS = 260;  // The window has at least this width for each label of a time.
 // A busy range is not an unhealthy one, so the scale avoids the colours of health. It runs from dark to light.
 const BLUES = ["#10142b", "#18235a", "#203388", "#2a47b3", "#3561d6", "#4682ea", "#62a5f5", "#8cc6fa", "#c0e3fd", "#f4fbff"];
-let data = {rows: [], columns: []}, pointed = null;
+let data = {rows: [], columns: []}, pointed = null, failure = "";
 
 function draw(reply) {
   data = reply;
+  setFailure("");
   const hasData = data.columns.length > 0;
-  for (const id of ["picture", "scale", "prefix"]) byId(id).hidden = !hasData;
+  for (const id of ["picture", "scale", "prefix", "since"]) byId(id).hidden = !hasData;
   if (!hasData) {
     setText("caption", "No load has been measured yet. The heat map appears with the next reports of the groups, within 10 seconds.");
     return;
@@ -31,7 +32,8 @@ function draw(reply) {
   }));
   const prefix = commonPrefix(data.rows.slice(1));
   byId("prefix").hidden = !prefix;
-  setText("prefix", `… stands for ${prefix}`);
+  setText("prefix", `… stands for ${keyLabel(prefix)}`);
+  setText("since", `This history begins at ${clock(data.columns[0].at_ms)}.`);
   update(byId("keys"), data.rows.toReversed().map(key => {
     const line = element("div", element("span", boundaryLabel(key, prefix)));  // It stands at the lower edge of its row.
     line.title = visible(key);
@@ -49,9 +51,15 @@ function draw(reply) {
   showPointed();
 }
 
+function setFailure(text) {
+  failure = text;
+  byId("picture").classList.toggle("stale", Boolean(text));
+  showPointed();
+}
+
 function showPointed() {
   const column = pointed && data.columns[pointed.x], {y} = pointed || {};
-  setText("caption", column && y in data.rows
+  setText("caption", failure ? failure : column && y in data.rows
     ? `${clock(column.at_ms)}, ${describeRange(data.rows[y], data.rows[y + 1])}: ${count(column.work[y])} units of work per second`
     : HINT);
 }
@@ -66,4 +74,4 @@ function point(event) {
 }
 
 for (const kind of ["pointermove", "pointerdown"]) byId("heat").addEventListener(kind, point);
-poll("api/heat", PERIOD_MS, draw, error => setText("caption", `Cannot get the load: ${error.message}. Retrying every ${PERIOD_MS / 1000} seconds.`));
+poll("api/heat", PERIOD_MS, draw, error => setFailure(`Cannot get the load: ${error.message}. Retrying every ${PERIOD_MS / 1000} seconds.`));

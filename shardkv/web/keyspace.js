@@ -18,7 +18,7 @@ function swatch(gid) {
 
 function stateOf(shard) {
   if (shard.unavailable) return ["RESTORING", "RECOVERING"].includes(shard.state) ? shard.state.toLowerCase() : "unavailable";
-  return shard.source ? `moving from group ${shard.source}` : shard.state.toLowerCase();
+  return shard.source ? `moving from group ${shard.source}` : shard.moving ? "moving" : shard.state.toLowerCase();
 }
 
 function segment(shard, width, isFaded) {
@@ -76,5 +76,5 @@ function drawRange(data) {
     : pointed ? `Shard ${pointed.id}, ${describeRange(pointed.start, pointed.end)}: ${groupName(pointed.gid)}, ${stateOf(pointed)}, `
       + `${measured(size, pointed.bytes, pointed)}, ${count(pointed.speed.reads)} reads/s, ${count(pointed.speed.writes)} writes/s`
     : `${shards.length > MAX_SEGMENTS ? "Each stripe shows one of several shards. The keys are below" : "Each shard begins at the key below its left edge"}`
-      + `${prefix && `, where … stands for ${prefix}`}. Point at a shard for details.`);
+      + `${prefix && `, where … stands for ${keyLabel(prefix)}`}. Point at a shard for details.`);
 }

@@ -2,6 +2,7 @@
 "use strict";
 const PERIOD_MS = 500, FEW_ROWS = 20, MAX_ROWS = 2000;
 const LIST_PERIOD_MS = 30000;  // A summary omits the shards if there are many. They are then fetched at this interval.
+const RATE_SECONDS = 2;  // The rates of shards cover at least this time, as those of the charts do.
 const MAX_LAG_ENTRIES = 10000;  // From this lag on, `shardkv status` reports a problem too.
 // The sign is an SVG path. It differs for each verdict, so that colour is not the only cue.
 const VERDICTS = {
@@ -11,18 +12,18 @@ const VERDICTS = {
   unknown: {label: "Unknown", cls: "", colour: "#70747c", sign: "M9 9.5a3 3 0 1 1 4.5 2.6c-1 .6-1.5 1-1.5 1.9m0 3.3v.1"},
 };
 let counters = new Map();  // This maps each shard to its previous counters and their time, for computing rates.
-let firstSeen = new Map();  // This maps each step of a migration to the time when it was first seen.
 let last = null, showAll = false;
-let list = {shards: [], seconds: 0}, listRequestedAt = -Infinity;  // The last reply from /api/cluster.
+let list = {shards: [], groups: [], seconds: 0}, listRequestedAt = -Infinity;  // The last reply from /api/cluster.
 let chosenGroup = null;  // Among many groups, only this one has a card.
 
 // ---- Deriving the state of shards
 
-function sample(shard, now) {
-  const {gid, reads, writes} = shard, old = counters.get(shard.id);
-  if (!old || old.gid !== gid || !(reads >= old.reads && writes >= old.writes) || now < old.now) return {gid, reads, writes, now, speed: {}};
+// The counters are sums over replicas, so two of them are comparable only if they have the same `origin`.
+function sample({id, reads, writes}, origin, now) {
+  const old = counters.get(id);
+  if (!old || old.origin !== origin || !(reads >= old.reads && writes >= old.writes) || now < old.now) return {origin, reads, writes, now, speed: {}};
   const seconds = now - old.now;
-  return seconds < 1 ? old : {gid, reads, writes, now, speed: {reads: (reads - old.reads) / seconds, writes: (writes - old.writes) / seconds}};
+  return seconds < RATE_SECONDS ? old : {origin, reads, writes, now, speed: {reads: (reads - old.reads) / seconds, writes: (writes - old.writes) / seconds}};
 }
 
 async function refreshList() {
@@ -35,20 +36,23 @@ async function refreshList() {
 
 function annotate(data) {
   data.isSummary = data.shards === null;
-  const {shards, seconds} = data.isSummary ? list : data;
+  const {shards, groups, seconds} = data.isSummary ? list : data;
   data.shards = shards;
   data.prefix = commonPrefix(shards.slice(1).map(shard => shard.start));
   data.named = new Set(data.problem_addresses);
   data.receivedAt = Date.now();
   data.hasMap = data.total !== null;
   data.moves = data.moves.filter(move => move.state !== "RESTORING");  // The verdict reports a restore.
-  counters = new Map(data.shards.map(shard => [shard.id, sample(shard, seconds)]));
+  const origins = new Map(groups.map(({gid, replicas}) => [gid, replicas.map(({address, role}) => address + role).join()]));
+  counters = new Map(shards.map(shard => [shard.id, sample(shard, origins.get(shard.served_by ?? shard.gid), seconds)]));
   const unavailable = new Set(data.health.unavailable_shards), moving = new Set(data.moves.map(move => move.shard));
   const sources = new Map(data.moves.filter(move => move.state !== "PULLING").map(move => [move.shard, move.gid]));
   for (const shard of data.shards) {
+    // The list may be old, but the summary names every shard that is not simply served.
+    if (data.isSummary && !unavailable.has(shard.id)) shard.state = moving.has(shard.id) ? "PULLING" : "SERVING";
     const source = shard.state === "SERVING" ? 0 : sources.get(shard.id) || 0;
     Object.assign(shard, {
-      speed: counters.get(shard.id).speed,
+      speed: unavailable.has(shard.id) ? {} : counters.get(shard.id).speed,
       unavailable: unavailable.has(shard.id),
       moving: moving.has(shard.id) || shard.state === "AWAITED",
       source: source === shard.gid ? 0 : source,
@@ -127,13 +131,18 @@ function drawTotals(data) {
   update(byId("totals"), Object.entries(totals).map(([name, value]) => element("div", [element("dt", name), element("dd", value)], "card")));
 }
 
+function describeMove({gid, state, phase, seconds}) {
+  return {
+    SERVING: `group ${gid} has not learned of the move yet`,
+    LENDING: `group ${gid} serves it until it is copied`,
+    FROZEN: `group ${gid} keeps its copy until the new owner serves it`,
+    PULLING: `moving to group ${gid}${seconds ? ` for ${age(seconds)}` : ""}, ${phase}`,
+  }[state] ?? `waiting for its turn at group ${gid}`;
+}
+
 function drawMoves(data) {
-  const keyOf = move => `${move.shard} ${move.gid} ${move.state}`;
-  firstSeen = new Map(data.moves.map(move => [keyOf(move), firstSeen.get(keyOf(move)) ?? data.seconds]));
   const items = data.moves.toSorted((a, b) => a.shard - b.shard).slice(0, MAX_ROWS).map(move => {
-    const item = element("li", [swatch(move.gid),
-      `shard ${move.shard}: ${move.state.toLowerCase()}${move.copying ? " " + move.copying : ""} at group ${move.gid} for `
-      + `${Math.round(data.seconds - firstSeen.get(keyOf(move)))} s${move.why ? ": " + move.why : ""}`]);
+    const item = element("li", [swatch(move.gid), `shard ${move.shard}: ${describeMove(move)}${move.why ? ": " + move.why : ""}`]);
     item.dataset.move = move.shard;
     return item;
   });
@@ -223,34 +232,54 @@ function drawGroups(data) {
 
 // ---- Shards
 
-// Returns the shards that match all words of the filter, or else the shard that contains the text as a key.
-function filtered(data) {
-  const text = byId("filter").value.trim(), words = text.toLowerCase().split(/\s+/);
-  if (!text) return new Set(data.shards);
-  const found = data.shards.filter(shard => {
-    const facts = ` shard ${shard.id} group ${shard.gid} ${stateOf(shard)} ${shard.state} ${shard.start} ${shard.end} `.toLowerCase();
-    return /^(shard|group) \d+$/.test(text) ? facts.includes(` ${text} `) : words.every(word => facts.includes(word));
-  });
-  return new Set(found.length ? found : data.shards.filter(shard => shard.start <= text && (!shard.end || text < shard.end)));
+// Returns the bytes of a key as the characters 0 to 255, which compare as the cluster's keys do.
+function keyBytes(text, isEscaped) {
+  const utf8 = part => String.fromCharCode(...new TextEncoder().encode(part));
+  return !isEscaped ? utf8(text) : characters(text.replace(/\\(\\|x\w{2}|u\w{4})/g, sequence => sequence.toLowerCase())).map(char => {
+    if (char[0] !== "\\" || char.length <= 2) return utf8(char === "\\\\" ? "\\" : char);
+    const code = parseInt(char.slice(2), 16);
+    return char[1] === "x" ? String.fromCharCode(code) : utf8(String.fromCodePoint(Math.min(code, 0x10ffff)));
+  }).join("");
+}
+
+// Returns the shard that has the key. Without a key, returns the shards that pass the filters.
+function filtered({shards}) {
+  const key = keyBytes(byId("key").value, byId("escaped").checked), filter = byId("filter").value, id = byId("number").value;
+  byId("filter").disabled = byId("number").disabled = key !== "";
+  if (key) return new Set(shards.filter(shard => (shard.startBytes ??= keyBytes(shard.start, true)) <= key).slice(-1));
+  const passes = {"": () => true, unavailable: shard => shard.unavailable, moving: shard => shard.moving}[filter]
+    ?? (shard => shard.gid === Number(filter));
+  return new Set(shards.filter(shard => passes(shard) && (!id || shard.id === Number(id))));
+}
+
+function drawFilter(data) {
+  const chosen = byId("filter").value, groups = data.groups.slice(1).map(({gid}) => new Option(groupName(gid), gid));
+  update(byId("filter"), [new Option("all shards", ""), new Option("unavailable"), new Option("moving"), ...groups]);
+  byId("filter").value = chosen;
+  if (byId("filter").selectedIndex < 0) byId("filter").value = "";  // The chosen group has left.
+}
+
+function keyCell(key, placeholder, cls = "") {
+  return Object.assign(element("td", keyLabel(key) || placeholder, `${key ? "key" : "quiet"} ${cls}`), {title: visible(key)});
 }
 
 function drawShards(data, found) {
-  // If not all fit, shards that are not served come first, then the busiest.
-  const weight = shard => (shard.state === "SERVING" ? 0 : 1e12) + (shard.speed.writes || 0) + (shard.speed.reads || 0);
+  // If not all fit, shards that are not served come first, then moving ones, then the busiest.
+  const weight = shard => 2e12 * shard.unavailable + 1e12 * shard.moving + (shard.speed.writes || 0) + (shard.speed.reads || 0);
   const max = showAll ? MAX_ROWS : FEW_ROWS, isCut = found.length > max;
   const chosen = isCut ? found.toSorted((a, b) => weight(b) - weight(a)).slice(0, max) : found;
   update(byId("shards"), chosen.map(shard => element("tr", [
     element("td", shard.id),
-    shard.start ? element("td", shard.start, "key") : element("td", "first key", "quiet"),
-    shard.end ? element("td", shard.end, "key spare") : element("td", "last key", "quiet spare"),
+    keyCell(shard.start, "first key"),
+    keyCell(shard.end, "last key", "spare"),
     element("td", [swatch(shard.gid), groupName(shard.gid)]),
     element("td", stateOf(shard), shard.unavailable ? "bad" : ""),
     element("td", measured(short, shard.keys, shard), "number spare"),
     element("td", measured(size, shard.bytes, shard), "number spare"),
-    element("td", count(shard.speed.reads), "number spare"),
+    element("td", count(shard.speed.reads), "number"),
     element("td", count(shard.speed.writes), "number"),
   ])));
-  setText("more", isCut ? `${count(max)} of ${count(found.length)}: those that are not served, and the busiest`
+  setText("more", isCut ? `${count(max)} of ${count(found.length)}: those that are unavailable or moving, and the busiest`
     : found.length < data.total ? `${count(found.length)} of ${count(data.total)}` : "");
   byId("all").hidden = !isCut && !showAll;
   setText("all", showAll ? "Show fewer" : "Show all");
@@ -284,6 +313,7 @@ function draw(data) {
   drawMoves(data);
   drawNodes(data);
   drawGroups(data);
+  drawFilter(data);
   drawInteractive();
 }
 
@@ -309,7 +339,7 @@ byId("tiles").addEventListener("click", event => {
   chosenGroup = Number(tile.dataset.gid);
   drawGroups(last);
 });
-byId("filter").addEventListener("input", drawInteractive);
+for (const kind of ["input", "change"]) byId("find").addEventListener(kind, drawInteractive);
 byId("all").addEventListener("click", () => { showAll = !showAll; drawInteractive(); });
 addEventListener("resize", drawInteractive);
 poll("api/summary", PERIOD_MS, draw, drawFailure);

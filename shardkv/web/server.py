@@ -29,7 +29,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.assets import bundle
-from shardkv.web.document import encode_steps, filter_steps, page_steps, shard_rows
+from shardkv.web.document import encode_steps, filter_steps, key_text, page_steps, shard_rows
 from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
@@ -205,7 +205,7 @@ class Page:
         history = self._history.points(visibility)
         document = yield from page_steps(self._cluster, overview, sample.taken_at, loads, history)
         if sample.counters is not None:
-            document["shards"] = shard_rows(overview.config, sample.counters, visibility)
+            document["shards"] = shard_rows(overview.config, sample.counters, document["moves"], visibility)
         if overview.failure:
             document["error"] = str(overview.failure)
         return (yield from encode_steps(document))
@@ -381,9 +381,9 @@ def heat_routes(
 
 def heat_json(heat: pb.HeatReply, visibility: KeyVisibility = ALL_KEYS) -> dict[str, Any]:
     """Build the JSON document of the heat map, reduced to what a user may see."""
-    rows, works = visibility.redact_heat(heat.rows, [column.work for column in heat.columns])
+    rows, works = visibility.redact_heat(heat.rows, [column.work for column in heat.columns], heat.public_rows)
     return {
-        "rows": [row.decode(errors="backslashreplace") for row in rows],
+        "rows": list(map(key_text, rows)),
         "columns": [
             {"at_ms": column.at_ms, "work": [round(item, 1) for item in work]}
             for column, work in zip(heat.columns, works, strict=True)

@@ -173,6 +173,18 @@ def test_the_json_of_the_page_stays_complete(visibility):
     loop.run(main())
 
 
+def test_the_reads_of_a_shard_are_unknown_if_a_replica_stops_replying_after_the_overview():
+    async def main():
+        cluster = LargeCluster(2, 30)
+        view = cluster.view()
+        overview = await view.overview()
+        cluster.dead.add(cluster.members[2][2])
+        counters = await view.shard_counters(overview)
+        assert (counters[1][1]["reads"], counters[2][2].get("reads"), counters[2][2]["writes"]) == (3, None, 2)
+
+    loop.run(main())
+
+
 @pytest.mark.parametrize(("path", "seconds"), [("/api/summary", 1.5), ("/api/cluster", 5.0)])
 def test_a_costly_document_is_cached_for_longer(monkeypatch, path, seconds):
     monkeypatch.setattr("shardkv.web.server.CACHE_REPLICAS", 3)

@@ -8,7 +8,6 @@ import contextlib
 import json
 import logging
 import os
-import shutil
 import socket
 import subprocess
 import threading
@@ -41,16 +40,14 @@ from shardkv.web.document import page_json
 from shardkv.web.history import Point
 from shardkv.web.server import MAX_CONNECTIONS, heat_routes
 from shardkv.wire.status import NodeReport
+from tests.helpers.waiting import until
+from tests.observe.browser import in_a_browser, open_browser, text_of
 from tests.observe.large_cluster import LargeCluster
 from tests.observe.statuses import overview_of, parsed
 from tests.sim import loop as simulated
 
 pytestmark = [pytest.mark.costly, pytest.mark.timeout(180)]  # The file needs selenium.
 DASH = "\N{EN DASH}"
-BROWSER, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
-in_a_browser = pytest.mark.skipif(
-    not (BROWSER and DRIVER), reason="takes Debian's chromium and chromium-driver (.ci/run installs them)"
-)
 
 
 def replica(role: str, **facts: object) -> dict[str, Any]:
@@ -150,24 +147,8 @@ def live() -> Iterator[LiveCluster]:
 
 @pytest.fixture
 def browser(tmp_path: Path) -> Iterator[webdriver.Chrome]:
-    options = webdriver.ChromeOptions()
-    options.binary_location = BROWSER or ""
-    for argument in (
-        "--headless",
-        "--no-sandbox",
-        "--disable-gpu",
-        "--disable-background-networking",
-        "--disable-dev-shm-usage",
-        f"--user-data-dir={tmp_path}",
-        "--window-size=1200,900",
-    ):
-        options.add_argument(argument)
-    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-    driver = webdriver.Chrome(options=options, service=webdriver.ChromeService(DRIVER or ""))
-    try:
+    with open_browser(tmp_path) as driver:
         yield driver
-    finally:
-        driver.quit()
 
 
 def page_of(live: LiveCluster) -> str:
@@ -179,10 +160,6 @@ def bars(browser: webdriver.Chrome) -> list[tuple[int, int, str, bool]]:
     script = """return [...document.querySelectorAll('#bar div')].map(
         bar => [+bar.dataset.shard, +bar.dataset.gid, bar.dataset.state, bar.classList.contains('moving')])"""
     return [tuple(bar) for bar in browser.execute_script(script)]
-
-
-def text_of(browser: webdriver.Chrome, selector: str) -> str:
-    return browser.execute_script("return document.querySelector(arguments[0]).innerText", selector)
 
 
 @pytest.mark.processes
@@ -330,11 +307,11 @@ def test_the_page_of_a_large_cluster_stays_short(browser: webdriver.Chrome, tmp_
 
 
 @contextlib.contextmanager
-def page_of_heat(heat: HeatMap) -> Iterator[str]:
+def page_of_heat(heat: HeatMap, shards: list[Shard]) -> Iterator[str]:
     """The page of the load, as a controller serves it."""
 
     async def ask() -> pb.HeatReply:
-        rows, works = heat.grid(32)
+        rows, works = heat.grid(shards)
         reply = pb.HeatReply(rows=rows)
         for column, work in zip(heat.columns, works, strict=True):
             reply.columns.add(at_ms=column.at_ms, work=work)
@@ -362,7 +339,7 @@ def page_of_heat(heat: HeatMap) -> Iterator[str]:
 
 
 def test_a_malformed_request_is_rejected_with_one_line_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    with page_of_heat(HeatMap()) as url:
+    with page_of_heat(HeatMap(), []) as url:
         port = int(url.split(":")[2].split("/")[0])
         for data in (
             b"GET /\xff HTTP/1.1",
@@ -387,7 +364,7 @@ def test_the_heat_map_names_each_range_of_keys(browser: webdriver.Chrome) -> Non
     starts = [b"", *(b"https://example.com/%c/<i>" % n for n in (1, 2, 3))]
     shards = [Shard(n, at, end) for n, (at, end) in enumerate(zip(starts, [*starts[1:], b""], strict=True), 1)]
     heat = HeatMap()
-    with page_of_heat(heat) as url:
+    with page_of_heat(heat, shards) as url:
         browser.get(url)
         WebDriverWait(browser, 30).until(lambda _: "No load has been measured" in text_of(browser, "#caption"))
         assert not browser.find_element(By.ID, "heat").is_displayed()
@@ -403,7 +380,18 @@ def test_the_heat_map_names_each_range_of_keys(browser: webdriver.Chrome) -> Non
         assert "from https://example.com/\\x01/<i> to https://example.com/\\x02/<i>: 200 units" in text_of(
             browser, "#caption"
         )
-    assert not [entry for entry in browser.get_log("browser") if entry["level"] == "SEVERE"]
+        assert "This history begins at 1970-01-01T00:00:00Z. Only the controllers' leader" in text_of(
+            browser, "main"
+        )
+        labels = browser.find_elements(By.CSS_SELECTOR, "#keys span")
+        assert {label.value_of_css_property("overflow-y") for label in labels} == {"visible"}
+        assert not [entry for entry in browser.get_log("browser") if entry["level"] == "SEVERE"]
+
+    # Without its controller, the map turns grey, and the pointer does not replace the error.
+    WebDriverWait(browser, 30).until(lambda _: "Cannot get the load" in text_of(browser, "#caption"))
+    ActionChains(browser).move_to_element_with_offset(picture, -9, -9).perform()
+    assert "the controller that serves this page does not reply" in text_of(browser, "#caption")
+    assert browser.find_element(By.ID, "picture").value_of_css_property("filter") == "grayscale(1)"
 
 
 @pytest.mark.processes
@@ -460,6 +448,19 @@ def test_idle_connections_do_not_pile_up(live: LiveCluster) -> None:
         silent[-1].setblocking(False)
         with pytest.raises(BlockingIOError):
             silent[-1].recv(1)
+
+
+@pytest.mark.processes
+def test_a_local_cluster_without_a_majority_of_its_controllers_is_critical() -> None:
+    with LiveCluster(groups=1, controllers=2, replicas=1, shards=1, web_port=free_port_base(2)) as live:
+        cluster = live.cluster()
+        survivor, other = (process for process in cluster.processes if process.web)
+        cluster.kill(other)
+        with pytest.raises(urllib.error.HTTPError) as outage:
+            until(lambda: not urllib.request.urlopen(f"http://{survivor.web}/api/cluster", timeout=30).read())
+        with outage.value as reply:
+            health = json.load(reply)["health"]
+    assert health["verdict"] == "critical" and other.address in str(health["problems"])
 
 
 def status_of(url: str, login: str | None) -> int:

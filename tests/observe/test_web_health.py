@@ -11,7 +11,7 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from shardkv.observe.collecting.group_load import LoadTracker
-from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.collecting.overview import Overview, fetch_overview
 from shardkv.observe.diagnosing.node_summary import node_rows
 from shardkv.observe.diagnosing.verdict import is_map_known
 from shardkv.observe.exporting.metrics import problem_metrics
@@ -27,6 +27,7 @@ from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.status import NodeReport
 from tests.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of
 from tests.observe.user_views import filter_for_user
+from tests.sim.world import in_world
 
 PULLING = leader({2: {"state": "PULLING", "peer": 1}})
 STUCK = leader({2: {"state": "PULLING", "peer": 1, "stuck_seconds": 30.0, "why": "no reply"}})
@@ -90,6 +91,43 @@ def test_a_shard_that_leaves_a_group_causes_no_dip_in_its_rate() -> None:
     tracker = LoadTracker()
     tracker.update(cluster(a1=leader({1: {"writes": 100}, 2: {"state": "LENDING", "writes": 900}})), 0.0)
     assert tracker.update(cluster(a1=leader({1: {"writes": 150}})), 1.0)[1].writes == 50
+
+
+@in_world(groups=(1, 2), controllers=1, shards=2, auto="off")
+async def test_the_rates_count_every_operation_of_a_shard_whose_move_ends_between_two_samples(world):
+    async def sample(now):
+        addresses = [process.address for process in world.of(0)]
+        return tracker.update(await fetch_overview(world.controller, world._dialer, addresses, 5.0), now)[0]
+
+    async def use_key():
+        for _ in range(10):
+            await clerk.put("key", "value")
+            await clerk.get("key", consistency="any")
+
+    clerk, tracker = world.clerk(), LoadTracker()
+    await use_key()
+    await sample(0.0)
+    await use_key()
+    shard = (await world.config()).lookup(b"key")
+    await world.move(shard.id, 3 - shard.gid)
+    await world.settle()
+    await use_key()
+    await asyncio.sleep(30)
+    load = await sample(1.0)
+    assert (load.reads, load.writes) == (20, 20)
+
+
+def test_a_shard_has_the_reads_of_all_replicas_and_the_figures_of_the_group_that_serves_it():
+    def shard(**replicas):
+        return page_json("name", cluster(**replicas), 0.0, {})["shards"][1]
+
+    figures = {"reads": 40, "writes": 5, "keys": 7, "bytes": 70}
+    source = leader({1: {}, 2: {"state": "LENDING", "peer": 2} | figures})
+    follower = FOLLOWER | {"shards": {"2": {"state": "LENDING", "reads": 90, "writes": 5}}}
+    expected = figures | {"reads": 130, "gid": 2, "served_by": 1, "state": "PULLING"}
+    assert shard(a1=source, a2=follower, b1=PULLING).items() >= expected.items()
+    arrived = shard(a1=FROZEN, b1=leader({2: figures}))
+    assert arrived.items() >= figures.items() and "served_by" not in arrived
 
 
 def test_the_first_request_gets_the_history_from_before_it(monkeypatch: pytest.MonkeyPatch) -> None:

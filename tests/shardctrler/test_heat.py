@@ -14,12 +14,11 @@ from hypothesis import strategies as st
 from shardkv.cli.commands.heat import downsample
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.heat import (
-    BANDS_PER_COLUMN,
     MAX_COLUMNS,
+    MIN_HOT_WORK,
+    POINTS_PER_COLUMN,
     HeatMap,
-    coarsen_bands,
-    join_bands,
-    refine_bands,
+    average_points,
 )
 from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.client import AccessDenied
@@ -28,7 +27,11 @@ from shardkv.web.server import heat_routes
 
 
 def config_of(count: int) -> Config:
-    starts = [b"", *(b"%05d" % n for n in range(1, count))]
+    return config_at(*(b"%05d" % n for n in range(1, count)))
+
+
+def config_at(*boundaries: bytes) -> Config:
+    starts = [b"", *boundaries]
     shards = [
         Shard(n, start, end) for n, (start, end) in enumerate(zip(starts, [*starts[1:], b""], strict=True), 1)
     ]
@@ -37,7 +40,68 @@ def config_of(count: int) -> Config:
 
 def note(heat: HeatMap, now_ms: int, config: Config, loads: dict[int, ShardLoad]) -> None:
     total = sum(load.work for load in loads.values())
-    assert not list(heat.record_column(now_ms, config.shards(), lambda shard: loads.get(shard.id), total))
+    assert not list(heat.record_column(now_ms, config.in_order, lambda shard: loads.get(shard.id), total))
+
+
+def rows_of(config, loads):
+    """The load of each row, by its start, in a map with one column. Other shards are idle."""
+    heat = HeatMap()
+    note(heat, 0, config, dict.fromkeys(config.by_id, ShardLoad(0.0, 0)) | loads)
+    rows, (works,) = heat.grid(config.in_order)
+    return dict(zip(rows, map(round, works), strict=True))
+
+
+def keys_below(prefix, count):
+    return tuple(b"%s%02d" % (prefix, n * 100 // count) for n in range(count))
+
+
+def test_the_loaded_prefix_is_the_hottest_row_and_idle_ranges_are_empty():
+    loads = {
+        1: ShardLoad(40.0, 0, keys_below(b"a", 4)),
+        2: ShardLoad(320.0, 0, keys_below(b"orders/", 28) + keys_below(b"m", 4)),
+    }
+    assert rows_of(config_at(b"k", b"t"), loads) == {
+        b"": 40, b"k": 40, b"orders/": 280, b"orders0": 0, b"t": 0,
+    }  # fmt: skip
+
+
+def test_a_hot_key_is_hotter_than_a_spread_load_and_is_not_named_in_full():
+    loads = {1: ShardLoad(120.0, 0, (b"hot/secret",) * 30), 2: ShardLoad(80.0, 0, keys_below(b"x", 20))}
+    rows = rows_of(config_at(b"k"), loads)
+    assert {start: work for start, work in rows.items() if work} == {b"hot/secre": 120, b"x": 80}
+
+
+def test_shards_below_a_long_prefix_have_their_own_rows():
+    starts = [b"p" * 300 + letter for letter in (b"a", b"b", b"c")]
+    loads = {n: ShardLoad(100.0 * n, 0, keys_below(start, 10)) for n, start in enumerate(starts, 2)}
+    assert rows_of(config_at(*starts), loads) == dict(zip([b"", *starts], [0, 200, 300, 400], strict=True))
+
+
+@pytest.mark.parametrize(
+    "load",
+    [
+        pytest.param(ShardLoad(500.0, 0), id="no samples"),
+        pytest.param(ShardLoad(MIN_HOT_WORK - 1, 0, (b"k5/key",)), id="a light load"),
+        pytest.param(ShardLoad(500.0, 0, keys_below(b"k5/", 7) + keys_below(b"k7/", 3)), id="two prefixes"),
+    ],
+)
+def test_a_row_is_not_divided_without_evidence(load):
+    assert rows_of(config_at(b"k4", b"k9"), {2: load}) == {b"": 0, b"k4": load.work, b"k9": 0}
+
+
+def test_many_shards_with_equal_loads_give_equal_rows():
+    rows = rows_of(config_of(240), dict.fromkeys(range(1, 241), ShardLoad(1.0, 0)))
+    assert list(rows.values()) == [10] * 24
+
+
+def test_earlier_samples_locate_a_light_load_until_it_ends():
+    loads, shard = LoadStatistics(0), Shard(1, b"", b"")
+    many = keys_below(b"c", 40)
+    for work, keys, kept in [
+        (9.0, (b"a",), (b"a",)), (9.0, (b"b",), (b"b", b"a")), (900.0, many, many), (0.0, (), ()),
+    ]:  # fmt: skip
+        loads.add_report(1, Window(1, 1.0, work, 0, {1: ShardLoad(work, 0, keys)}), 0)
+        assert loads.last_load(shard).keys == kept
 
 
 @pytest.mark.costly
@@ -51,29 +115,29 @@ def test_a_day_of_a_large_shard_map_gives_a_small_heat_map() -> None:
         loads = {id: ShardLoad(1.0, 0) for id in range(1, 201, 7)} | {hot: ShardLoad(1000.0, 0, keys)}
         note(heat, minute * 60_000, config, loads)
     assert 40 <= len(heat.columns) <= MAX_COLUMNS
-    assert max(len(column.bands) for column in heat.columns) <= 2 * BANDS_PER_COLUMN + 1
-    rows, works = heat.grid(24)
-    assert rows[0] == b"" and rows == sorted(set(rows)) and 12 <= len(rows) <= 25
+    assert max(len(column.points) for column in heat.columns) <= 2 * POINTS_PER_COLUMN + 1
+    rows, works = heat.grid(config.in_order)
+    assert rows[0] == b"" and rows == sorted(set(rows)) and 12 <= len(rows) <= 32
     hottest = [max(range(len(rows)), key=column.__getitem__) for column in works]
     assert hottest[0] < 3 and hottest[-1] > len(rows) - 4 and hottest == sorted(hottest)
 
 
 def test_a_shard_that_is_copied_or_was_just_split_keeps_its_load() -> None:
     loads, heat = LoadStatistics(0), HeatMap()
-    keys = tuple(b"%02d" % n for n in range(10, 50))
-    loads.add_report(1, Window(1, 1.0, 400.0, 0, {1: ShardLoad(400.0, 0, keys)}), 0)
+    keys = tuple(b"%02d/" % n for n in range(10, 50))
+    loads.add_report(1, Window(1, 1.0, 40.0, 0, {1: ShardLoad(40.0, 0, keys)}), 0)
     loads.add_report(2, Window(1, 1.0, 0.0, 0, {}), 0)
     copied = Shard(1, b"", b"", gid=2, holder=1)  # Group 2 has not received the shard yet.
     assert not list(heat.record_column(0, [copied], loads.last_load, loads.total_work))
     split = [Shard(1, b"", b"20", gid=1), Shard(2, b"20", b"40", gid=2), Shard(3, b"40", b"", gid=2)]
     assert not list(heat.record_column(10_000, split, loads.last_load, loads.total_work))
-    boundaries = sorted({boundary for column in heat.columns for boundary, _ in column.bands})
-    for column in heat.columns:
-        works = refine_bands(column.bands, boundaries)
-        assert math.isclose(sum(works), 400.0)
-        assert coarsen_bands(boundaries, works, [b"", b"20", b"40"]) == pytest.approx(
-            [100.0, 200.0, 100.0], abs=50.0
-        )
+    assert heat.grid(split) == ([b"", b"20", b"40"], [[10.0, 20.0, 10.0]] * 2)
+
+    # Once the new shards have reports, the earlier samples of the old one no longer count for them.
+    loads.add_report(1, Window(2, 1.0, 50.0, 0, {1: ShardLoad(50.0, 0)}), 0)
+    loads.add_report(2, Window(2, 1.0, 0.0, 0, dict.fromkeys((2, 3), ShardLoad(0.0, 0))), 0)
+    assert not list(heat.record_column(20_000, split, loads.last_load, loads.total_work))
+    assert heat.grid(split)[1][-1] == [50.0, 0.0, 0.0]
 
 
 @pytest.mark.parametrize("width", [0, 1, 7, 51, 95, 96, 400])
@@ -84,21 +148,14 @@ def test_a_narrow_terminal_shows_the_newest_load_too(width: int) -> None:
     assert shown[-1][1] >= 1.0 and not any(work[1] for work in shown[:-1])
 
 
-bands = st.dictionaries(st.binary(min_size=1, max_size=3), st.floats(0, 1e6), max_size=40).map(
-    lambda found: sorted((found | {b"": 1.0}).items())
-)
+points = st.lists(st.tuples(st.binary(max_size=3), st.floats(1e-3, 1e6)), max_size=40)
 
 
-@given(bands, bands, st.integers(1, 10))
-def test_no_work_is_lost(one: list[tuple[bytes, float]], other: list[tuple[bytes, float]], parts: int) -> None:
-    total = sum(work for _, work in one)
-    joined = join_bands(one, parts)
-    assert len(joined) <= 2 * parts + 1 and joined[0][0] == b""
-    assert math.isclose(sum(work for _, work in joined), total)
-    borders = sorted({border for border, _ in (*joined, *other)})
-    works = refine_bands(joined, borders)
-    assert len(works) == len(borders) and math.isclose(sum(works), total)
-    assert math.isclose(sum(coarsen_bands(borders, works, [start for start, _ in joined])), total)
+@given(points, points)
+def test_no_work_is_lost(one: list[tuple[bytes, float]], other: list[tuple[bytes, float]]) -> None:
+    mean = average_points([one, other])
+    assert mean == sorted(dict(mean).items())
+    assert math.isclose(2 * sum(work for _, work in mean), sum(work for _, work in one + other))
 
 
 def test_many_browsers_share_one_request_to_the_controllers_and_see_its_rejection() -> None:

@@ -125,11 +125,10 @@ def test_the_page_shows_no_keys_of_others():
 
 
 def test_the_heat_map_has_rows_only_for_keys_that_the_user_may_see():
-    rows, works = [b"", b"app/m", b"crm/a", b"crm/b"], [[1.0, 2.0, 3.0, 4.0]]
-    assert ALL_KEYS.redact_heat(rows, works) == (rows, works)
-    seen, (work,) = APP.redact_heat(rows, works)
-    assert seen == [b"", b"app/", b"app/m", b"app0"]
-    assert sum(work) == 10 and work[3] > work[0]
+    rows, works = [b"", b"app/m", b"app0", b"crm/a", b"d", b"secret"], [[1.0, 2.0, 4.0, 8.0, 16.0, 32.0]]
+    assert ALL_KEYS.redact_heat(rows, works, []) == (rows, works)
+    assert APP.redact_heat(rows, works, [b"d"]) == ([b"", b"app/m", b"app0", b"d"], [[1.0, 2.0, 12.0, 48.0]])
+    assert APP.redact_heat(rows, works, []) == ([b"", b"app/m", b"app0"], [[1.0, 2.0, 60.0]])
 
 
 def test_a_user_may_scan_all_of_a_prefix_that_ends_with_the_last_byte():

@@ -23,6 +23,7 @@ from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import Statuses, leader_among, reachable
 from shardkv.wire.util.document import Json
 
 MAP_TIMEOUT_SECONDS = 2.0
@@ -30,6 +31,15 @@ MAP_TIMEOUT_SECONDS = 2.0
 # The `counters_json` of each shard, for each group whose leader has replied. Unlike a `ShardStatus`, a dict of
 # numbers does not prolong the pauses of the garbage collector.
 ShardCounters = dict[Gid, dict[ShardId, Json]]
+
+
+def group_counters(replicas: Statuses) -> dict[ShardId, Json]:
+    """The `counters_json` of the leader's shards, with the reads that all replicas have served."""
+    leader, statuses = leader_among(replicas.values()), reachable(replicas).values()
+    rows = {id: shard.counters_json() for id, shard in leader.shards.items()} if leader else {}
+    for id, row in rows.items():
+        row["reads"] = sum(each.shards[id].reads for each in statuses if id in each.shards)
+    return rows
 
 
 class ControllerView:
@@ -73,23 +83,22 @@ class ControllerView:
         )
 
     async def shard_counters(self, overview: Overview) -> ShardCounters:
-        """Request all shards from the leaders in a brief overview."""
+        """Request all shards from the replicas in a brief overview."""
         fan_out = FanOut(self._dialer)
         counters: ShardCounters = {}
 
-        async def fetch(gid: Gid, address: str) -> None:
-            async with fan_out.admit([address]):
-                status = await fetch_status(self._dialer, address, "kv.status", STATUS_TIMEOUT_SECONDS)
-            if status:
-                counters[gid] = {id: shard.counters_json() for id, shard in status.shards.items()}
+        async def fetch(gid: Gid, addresses: list[str]) -> None:
+            async with fan_out.admit(addresses):
+                statuses = await asyncio.gather(
+                    *(fetch_status(self._dialer, at, "kv.status", STATUS_TIMEOUT_SECONDS) for at in addresses)
+                )
+            if leader_among(statuses):
+                counters[gid] = group_counters(dict(zip(addresses, statuses, strict=True)))
+                if not all(statuses):  # A sum that lacks a replica once would later look like a burst.
+                    for row in counters[gid].values():
+                        del row["reads"]
 
-        leaders = {
-            gid: address
-            for gid, replicas in overview.groups.items()
-            for address, status in replicas.items()
-            if status and status is overview.leader(gid)
-        }
-        await asyncio.gather(*(fetch(gid, address) for gid, address in leaders.items()))
+        await asyncio.gather(*(fetch(gid, list(reachable(overview.groups[gid]))) for gid in overview.leaders()))
         return counters
 
     async def _latest_map(self) -> Config:
