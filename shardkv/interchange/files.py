@@ -23,7 +23,7 @@ from shardkv.interchange.csv_rows import RowTable
 from shardkv.interchange.csv_table import SEPARATORS, read_table
 from shardkv.interchange.json_records import as_json, read_json, read_map
 from shardkv.interchange.records import BadRecord, Columns, Record, Report, warn_of_spaces
-from shardkv.wire.util.text_files import MAX_BYTES, UnreadableText, lines_of
+from shardkv.wire.util.text_files import MAX_BYTES, SAVE_AS_UTF8, UnreadableText, lines_of, marked_encoding
 
 FORMATS = ("jsonl", "csv", "tsv")
 INPUT_FORMATS = (*FORMATS, "map")
@@ -46,12 +46,17 @@ FOREIGN_EXTENSIONS = {
 GZIP_MAGIC = b"\x1f\x8b"
 HEAD_BYTES = 512  # Every format below can be recognized from these first bytes.
 DECOMPRESS_HINT = "decompress it, or pipe it into the command"
+ENCODING_HINT = (
+    f"{SAVE_AS_UTF8}, or name its encoding (--encoding cp1252 for most of Windows, "
+    "or --encoding utf-16-le for UTF-16 without a byte order mark)"
+)
 # The magic bytes of unsupported formats, each with a description and advice.
 FOREIGN_CONTENT = {
     rb"BZh[1-9]1AY": f"compressed with bzip2: {DECOMPRESS_HINT}",
     rb"\xfd7zXZ\0": f"compressed with xz: {DECOMPRESS_HINT}",
     rb"\x28\xb5\x2f\xfd": f"compressed with zstd: {DECOMPRESS_HINT}",
     rb"(?s).{257}ustar(\0|  \0)": "a tar archive: unpack it",
+    rb"PK\x03\x04": "a workbook or an archive, and no text: save it as CSV (UTF-8)",
     rb"\xd0\xcf\x11\xe0": "a workbook: save it as CSV (UTF-8)",
     rb"PAR1\x15": "a Parquet file: convert it to CSV or JSON Lines",
     rb"SQLite format 3\0": "an SQLite database: export a table as CSV",
@@ -89,7 +94,7 @@ def read_records(
     columns, report = columns or Columns(), report or Report()
     csv.field_size_limit(MAX_BYTES)
     try:
-        lines = enumerate(lines_of(_decompressed(stream, name), name, encoding), 1)
+        lines = enumerate(_read_lines(stream, name, encoding), 1)
         first = next((each for each in lines if each[1].strip()), None)
         if first is None:
             return
@@ -136,7 +141,8 @@ def _read_csv(
     yield from records if table.is_dump else warn_of_spaces(records, report)
 
 
-def _decompressed(stream: BinaryIO, name: str) -> BinaryIO:
+def _read_lines(stream: BinaryIO, name: str, encoding: str | None) -> Iterator[str]:
+    """Decompress and decode a file. `encoding` applies only if it has no byte order mark."""
     head = stream.read(HEAD_BYTES)
     if head.startswith(GZIP_MAGIC):
         stream = cast(BinaryIO, gzip.GzipFile(fileobj=_Rewound(head, stream), mode="rb"))
@@ -144,7 +150,9 @@ def _decompressed(stream: BinaryIO, name: str) -> BinaryIO:
     for pattern, description in FOREIGN_CONTENT.items():
         if re.match(pattern, head):
             raise UnreadableText(f"{name} is {description}")
-    return cast(BinaryIO, _Rewound(head, stream))
+    marked = marked_encoding(head)
+    advice = SAVE_AS_UTF8 if marked else ENCODING_HINT
+    return lines_of(cast(BinaryIO, _Rewound(head, stream)), name, marked or encoding or "utf-8", advice)
 
 
 class _Rewound(io.BufferedIOBase):
@@ -153,10 +161,15 @@ class _Rewound(io.BufferedIOBase):
     def __init__(self, head: bytes, stream: BinaryIO) -> None:
         self._head, self._stream = head, stream
 
+    def readable(self) -> bool:
+        return True
+
     def read(self, size: int | None = -1) -> bytes:
         assert size is not None and size >= 0, "reads need a size, because the file may not fit into memory"
         data, self._head = self._head[:size], self._head[size:]
         return data + self._stream.read(size - len(data))
+
+    read1 = read
 
 
 # ---- Writing

@@ -118,10 +118,34 @@ def test_an_error_names_the_line_and_the_cause(text: str, why: str) -> None:
     assert str(raised.value).startswith(why)
 
 
-def test_a_line_in_another_encoding_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(text_files, "CHUNK_BYTES", 16)
+LONG_TABLE = "key,value\r\n" + "1,\U0001f600\r\n" * 5000  # The decoder reads it in several pieces.
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_a_byte_order_mark_decides_the_encoding_of_a_whole_stream(encoding: str) -> None:
+    saved = f"\ufeff{LONG_TABLE}".encode(encoding)
+    assert read(saved) == read(gzip.compress(saved), "cp1252") == [(b"1", "\U0001f600".encode(), None)] * 5000
+    invalid = "2,b\r\n3,\udc00\r\n".encode(encoding, "surrogatepass")
+    with pytest.raises(UnreadableText, match=r"^it, line 5003: this is not UTF-\d+: save the file as UTF-8$"):
+        read(saved + invalid)
+
+
+def test_utf_16_without_a_byte_order_mark_is_never_guessed() -> None:
+    for encoding in (None, "utf-16"):
+        with pytest.raises(UnreadableText, match=r"^it, line 1: .* --encoding utf-16-le"):
+            read("key,value\n".encode("utf-16-le"), encoding)
+
+
+def test_a_line_has_a_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(text_files, "MAX_BYTES", 10)
+    assert len(read(b"key,value\na,12345678\nb,12345678")) == 2
+    with pytest.raises(UnreadableText, match="it, line 2: it is longer than"):
+        read(b"key,value\na,123456789\n")
+
+
+def test_a_line_in_another_encoding_is_named() -> None:
     saved = "key,value\n1,a\n2,b\n3,c\n4,größe\n".encode("cp1252")
-    with pytest.raises(UnreadableText, match=r"^it, line 5: this is not UTF-8\. .* cp1252 for most of Windows"):
+    with pytest.raises(UnreadableText, match=r"^it, line 5: this is not UTF-8: .* cp1252 for most of Windows"):
         read(saved)
     assert read(saved, "cp1252")[-1] == (b"4", "größe".encode(), None)
     with pytest.raises(UnreadableText, match="it is a workbook or an archive, and no text: save it as CSV"):

@@ -20,9 +20,11 @@ def test_a_text_has_the_same_lines_however_it_was_saved(form, tmp_path):
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (b"one\ncaf\xe9\n", "file, line 2: byte 0xe9 is not UTF-8: save the file as UTF-8"),
-        ("one\ntwo".encode("utf-16-le"), "file, line 1: this is not text: it has a zero byte"),
-        (codecs.BOM_UTF16_LE + b"a\0\n\0b", "file, line 2: this is not UTF-16-LE"),
+        (b"one\ncaf\xe9\n", "file, line 2: this is not UTF-8: save the file as UTF-8"),
+        (codecs.BOM_UTF8 + b"one\rtwo\r\n\xe9\n", "file, line 3: this is not UTF-8: save"),
+        (codecs.BOM_UTF32_BE + b"\0\0\0\n\xff\0\0\0", "file, line 2: this is not UTF-32"),
+        ("one\ntwo".encode("utf-16-le"), "file, line 1: text cannot have a zero byte"),
+        (codecs.BOM_UTF16_LE + b"a\0\n\0b", "file, line 2: this is not UTF-16"),
         (b"x" * 101, "file is too large: the limit is 100 bytes"),
     ],
 )
@@ -44,6 +46,11 @@ def test_scripts_keep_bytes_that_are_no_text():
         decode_text(b"put k \xff\0\n", "-", allow_binary=True).encode(errors="surrogateescape")
         == b"put k \xff\0\n"
     )
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
+def test_a_script_may_have_a_byte_order_mark(encoding):
+    assert decode_text("put ö 1\r\n".encode(encoding), "-", allow_binary=True) == "put ö 1\n"
 
 
 def test_an_entry_is_a_line_without_its_comments_and_blanks(tmp_path):

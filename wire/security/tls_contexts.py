@@ -13,7 +13,6 @@ from __future__ import annotations
 import hashlib
 import shlex
 import ssl
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,7 +20,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, runtime_checkable
 
-from shardkv.wire.util.text_files import read_text
+from shardkv.wire.util.text_files import marked_encoding, read_text
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
@@ -245,7 +244,7 @@ def _reason(error: Exception, *files: Path) -> str:
     """Describe a problem with TLS files, without the error numbers and C file names of OpenSSL's messages."""
     for file in files:
         with suppress(OSError), file.open("rb") as opened:
-            if opened.read(3).startswith((BOM_UTF8, BOM_UTF16_LE, BOM_UTF16_BE)):
+            if marked_encoding(opened.read(4)):
                 return f"{file} begins with a byte order mark: save it as plain text (ASCII)"
     if isinstance(error, ssl.SSLError):
         return error.reason.replace("_", " ").lower() if error.reason else "not a valid PEM file"

@@ -1,4 +1,4 @@
-"""Reads text files as editors save them: UTF-8 with or without a byte order mark, UTF-16, any line endings.
+"""Reads text files as editors save them: UTF-8, or any Unicode with a byte order mark, and any line endings.
 
 Every file that a person may have edited is read through this module: scripts, options, tokens, secrets, keys
 and `cluster.json`. A byte order mark would otherwise become part of the first word, and silently change a
@@ -7,8 +7,8 @@ token. An error names the file, the line and the cause, but never includes the c
 
 from __future__ import annotations
 
-import codecs
 import io
+import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,16 +19,7 @@ from shardkv.wire.util.text import format_mib
 
 # The size limit of a whole file, or of one line of a streamed file.
 MAX_BYTES = 64 << 20
-CHUNK_BYTES = 1 << 20
-ZIP_MAGIC = b"PK\3\4"  # The magic number of ZIP archives, which include .xlsx and .ods files.
-# The UTF-32 marks are tested before the UTF-16 marks, because one of them begins with a UTF-16 mark.
-BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
+SAVE_AS_UTF8 = "save the file as UTF-8"
 
 
 class UnreadableText(ValueError):
@@ -58,67 +49,40 @@ def decode_text(data: bytes, name: str, allow_binary: bool = False) -> str:
     With `allow_binary`, invalid UTF-8 is kept as surrogate escapes, as in command-line arguments (`os.fsencode`
     restores the bytes).
     """
-    bom, encoding = next((known for known in BYTE_ORDER_MARKS if data.startswith(known[0])), (b"", "utf-8"))
-    body = data[len(bom) :]
-    is_raw = allow_binary and encoding == "utf-8"
-    try:
-        text = body.decode(encoding, "surrogateescape" if is_raw else "strict")
-    except UnicodeDecodeError as error:
-        line = body[: error.start].decode(encoding, "replace").count("\n") + 1
-        if encoding == "utf-8":
-            reason = f"byte 0x{body[error.start]:02x} is not UTF-8: save the file as UTF-8"
-        else:
-            reason = f"this is not {encoding.upper()}, as the file's first bytes say"
-        raise UnreadableText(f"{name}, line {line}: {reason}") from None
-    if "\0" in text and not is_raw:
-        line = text[: text.index("\0")].count("\n") + 1
-        raise UnreadableText(
-            f"{name}, line {line}: this is not text: it has a zero byte. Save the file as UTF-8"
-        )
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    encoding = marked_encoding(data) or "utf-8"
+    if allow_binary and encoding.startswith("utf-8"):
+        return io.TextIOWrapper(io.BytesIO(data), encoding, "surrogateescape").read()
+    return "".join(lines_of(io.BytesIO(data), name, encoding))
 
 
-def lines_of(stream: BinaryIO, name: str, encoding: str | None = None) -> Iterator[str]:
-    """Yield the lines of a file of any size. Only the last can lack its newline. Raises UnreadableText.
+def marked_encoding(head: bytes) -> str | None:
+    """The codec for a file that begins with `head`, if that has a byte order mark. The codec skips the mark."""
+    encoding = json.detect_encoding(head)
+    # The function's other results are guesses from the positions of zero bytes.
+    return encoding if encoding in ("utf-8-sig", "utf-16", "utf-32") else None
 
-    `encoding` applies to a file without a byte order mark, and defaults to UTF-8.
+
+def lines_of(stream: BinaryIO, name: str, encoding: str, advice: str = SAVE_AS_UTF8) -> Iterator[str]:
+    """Yield the lines of a file of any size, and close it. Only the last line can lack its newline.
+
+    Raises UnreadableText, which ends with `advice` if the file is not text in this encoding.
     """
-    first_chunk = stream.read(CHUNK_BYTES)
-    if first_chunk.startswith(ZIP_MAGIC):
-        raise UnreadableText(f"{name} is a workbook or an archive, and no text: save it as CSV (UTF-8)")
-    bom, detected = next(
-        (known for known in BYTE_ORDER_MARKS if first_chunk.startswith(known[0])), (b"", encoding or "utf-8")
-    )
-    decode = codecs.getincrementaldecoder(detected)("strict").decode
-    normalize_newlines = io.IncrementalNewlineDecoder(None, translate=True).decode
-    count, partial_line, data = 0, "", first_chunk[len(bom) :]
-    while True:
-        try:
-            text = normalize_newlines(decode(data, final=not data), final=not data)
-        except UnicodeDecodeError as error:
-            line_number = 1 + count + data[: error.start].decode(detected, "replace").count("\n")
-            hint = (
-                ""
-                if encoding
-                else ". Save it as UTF-8, or name its encoding (--encoding cp1252 for most of Windows)"
-            )
-            raise UnreadableText(f"{name}, line {line_number}: this is not {detected.upper()}{hint}") from None
-        *complete_lines, partial_line = (partial_line + text).split("\n")
-        if len(partial_line) > MAX_BYTES or "\0" in text:
-            reason = (
-                f"is longer than {format_mib(MAX_BYTES)}"
-                if len(partial_line) > MAX_BYTES
-                else "has a zero byte, so this is not text. If it is UTF-16, give --encoding utf-16-le"
-            )
-            raise UnreadableText(f"{name}: a line behind line {count} {reason}")
-        for line in complete_lines:
-            yield line + "\n"
-        count += len(complete_lines)
-        if not data:
-            break
-        data = stream.read(CHUNK_BYTES)
-    if partial_line:
-        yield partial_line
+    number = 1
+    try:
+        with io.TextIOWrapper(stream, encoding) as text:
+            while line := text.readline(MAX_BYTES + 1):
+                if len(line) > MAX_BYTES and not line.endswith("\n"):
+                    raise UnreadableText(f"{name}, line {number}: it is longer than {format_mib(MAX_BYTES)}")
+                if "\0" in line:
+                    raise UnreadableText(f"{name}, line {number}: text cannot have a zero byte: {advice}")
+                yield line
+                number += 1
+    except UnicodeError as error:
+        if isinstance(error, UnicodeDecodeError):  # The decoder reads ahead, so it may fail in a later line.
+            valid = error.object[: error.start].decode(error.encoding, "replace")
+            number += io.StringIO(valid, newline=None).read().count("\n")
+        expected = encoding.removesuffix("-sig").upper()
+        raise UnreadableText(f"{name}, line {number}: this is not {expected}: {advice}") from None
 
 
 def read_entries(path: str | os.PathLike[str], max_bytes: int = 16 << 10) -> list[tuple[int, str]]:
