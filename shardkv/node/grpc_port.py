@@ -1,8 +1,8 @@
 """gRPC at a node's own port: each connection goes to one of the node's group replicas (`wire/rpc/handoff.py`).
 
 Without a usable replica the connection is closed at once, so that the client tries its next address. The last
-bytes give the reason, which `cli/probe.py` reads. They are a TLS alert, or a GOAWAY frame that no SETTINGS
-frame precedes. So to any gRPC client the attempt to connect has failed, and it sends no call.
+bytes are a TLS alert, or a GOAWAY frame that no SETTINGS frame precedes. So to any gRPC client the attempt to
+connect has failed, and it sends no call.
 
 A TCP load balancer cannot try another node by then, because it has seen the connection succeed. So it needs a
 check of its own, which is an HTTP page at the node's next port. A liveness probe gets the same status.
@@ -22,7 +22,7 @@ from shardkv.wire.rpc.acceptor import OPTIONS, TLS
 from shardkv.wire.rpc.handoff import HandoffSender
 from shardkv.wire.rpc.listener import is_grpc
 from shardkv.wire.util.backoff import delay_after
-from shardkv.wire.util.ready_probe import LIVENESS_REQUEST, NO_REPLICAS, NOT_SERVING, SERVING
+from shardkv.wire.util.ready_probe import NO_REPLICAS, NOT_SERVING, SERVING
 
 # The backoff between two peeks at an incomplete first message. The acceptor's deadline for a login ends them.
 PEEK_SECONDS = (0.005, 1.0)
@@ -51,32 +51,25 @@ class GrpcPort:
 
     async def serving_page(self, accept: str) -> bytes:
         """The response to a load balancer's check. It succeeds if `divert` would pass on a connection."""
-        if await self._status() == SERVING:
+        if await self.status() == SERVING:
             return http_response("200 OK", b"SERVING\n", "text/plain")
         return http_response("503 Service Unavailable", b"NOT_SERVING\n", "text/plain")
 
-    async def _status(self) -> str:
-        """A replica that hangs delays this by at most `REPLY_SECONDS` (`handoff.py`)."""
+    async def status(self) -> str:
+        """The node's status. A replica that hangs delays it by at most `REPLY_SECONDS` (`handoff.py`)."""
         usable = await asyncio.gather(*(replica.is_usable() for replica in self._replicas))
         if any(usable):
             return SERVING
         return NO_REPLICAS if self.is_spare() else NOT_SERVING
 
     async def divert(self, connection: socket.socket) -> bool:
-        """Pass on or refuse a gRPC connection, or reply to a liveness probe, and return True.
-
-        Any other connection stays unread. Raises OSError.
-        """
+        """Pass on or refuse a gRPC connection, and return True. Any other stays unread. Raises OSError."""
         for attempt in count():
             first = connection.recv(OPTIONS.max_awaited_bytes, socket.MSG_PEEK)
             verdict = is_grpc(first)  # It is None while too few bytes have arrived.
             if verdict is not None:
                 break
             await asyncio.sleep(delay_after(attempt, PEEK_SECONDS))
-        if first == LIVENESS_REQUEST:
-            status = await self._status()
-            _send_last_bytes(connection, status.encode())
-            return True
         if not verdict:
             return False
         self._replicas.rotate()
@@ -94,6 +87,7 @@ def _send_last_bytes(connection: socket.socket, data: bytes) -> None:
 
 
 def _refusal(is_tls: bool, is_spare: bool) -> bytes:
+    """The command `health` of 0.17 reads the node's status from these bytes. Delete in 0.19: `is_spare`."""
     if is_tls:
         return FATAL_ALERT + (NO_APPLICATION_PROTOCOL if is_spare else INTERNAL_ERROR)
     status = (NO_REPLICAS if is_spare else NOT_SERVING).encode()

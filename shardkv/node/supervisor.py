@@ -224,6 +224,7 @@ class Supervisor:
             audit,
             users=UserRules(has_users=lambda: access.has_users),
             divert=machine.grpc_port.divert,
+            serving_status=machine.grpc_port.status,
         )
 
     def _divert_notices(

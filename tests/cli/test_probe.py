@@ -1,61 +1,55 @@
-"""The health probe's own small gRPC client, tested against grpcio's health service and against bad replies."""
+"""The client of the health probes, against every valid reply and against bad ones."""
 
 from __future__ import annotations
 
 import socket
-import struct
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
-import grpc
 import pytest
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from shardkv.cli import probe
-from shardkv.cli.probe import DATA, END_STREAM, HEADERS, RST_STREAM, SETTINGS
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.util import ready_probe
 
 pytestmark = pytest.mark.versions
 
 
-@pytest.fixture
-def servicer() -> Iterator[tuple[health.HealthServicer, str]]:
-    """A health service of grpcio, and its address."""
-    answers = health.HealthServicer()
-    with ThreadPoolExecutor(2) as threads:
-        server = grpc.server(threads)
-        health_pb2_grpc.add_HealthServicer_to_server(answers, server)
-        port = server.add_insecure_port("127.0.0.1:0")
-        server.start()
-        yield answers, f"127.0.0.1:{port}"
-        server.stop(None).wait()
-
-
-def test_every_status_of_a_grpc_server_is_understood(
-    servicer: tuple[health.HealthServicer, str],
-    capsys: pytest.CaptureFixture[str],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.fixture(autouse=True)
+def without_a_local_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    answers, address = servicer
-    for name, value in health_pb2.HealthCheckResponse.ServingStatus.items():
-        answers.set("", value)
-        assert probe.check(address, 5.0) == name
-        assert probe.run([address]) == (0 if name == "SERVING" else 1)
-        assert probe.run([address, "--alive", "--timeout", "5"]) == 0
-    captured = capsys.readouterr()
-    assert f"shardkv: {address} says NOT_SERVING\n" in captured.err and "SERVING\n" in captured.out
 
 
-def test_a_server_that_cannot_report_its_readiness_is_not_ready(
-    servicer: tuple[health.HealthServicer, str],
-) -> None:
-    assert probe._request_readiness(servicer[1], 5.0, None) == probe.NO_READINESS
+@contextmanager
+def server_that_replies(request: bytes, *replies: bytes) -> Iterator[str]:
+    """Yield the address of a server that expects one connection with this request for each reply."""
+
+    def serve() -> None:
+        for reply in replies:
+            with server.accept()[0] as connection:
+                assert connection.recv(100) == request
+                connection.sendall(reply)
+
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as threads:
+        server.settimeout(30)
+        serving = threads.submit(serve)
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+        serving.result()
+
+
+@pytest.mark.parametrize(("status", "exit_status"), [("SERVING", 0), ("NO_REPLICAS", 0), ("NOT_SERVING", 1)])
+def test_every_status_is_understood(status: str, exit_status: int, capsys: pytest.CaptureFixture[str]) -> None:
+    with server_that_replies(ready_probe.LIVENESS_REQUEST, *[status.encode()] * 2) as address:
+        assert probe.run([address, "--alive", "--timeout", "30"]) == 0
+        assert capsys.readouterr().out == f"{status}\n"
+        assert probe.run([address, "--timeout", "30"]) == exit_status
+    assert capsys.readouterr() == (
+        ("", f"shardkv: {address} says {status}\n") if exit_status else (f"{status}\n", "")
+    )
 
 
 @pytest.mark.parametrize(
@@ -67,58 +61,26 @@ def test_a_server_that_cannot_report_its_readiness_is_not_ready(
     ],
 )
 def test_a_readiness_probe_prints_the_reason(
-    reply: bytes,
-    status: int,
-    printed: str,
-    capsys: pytest.CaptureFixture[str],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    reply: bytes, status: int, printed: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def serve() -> None:
-        with server.accept()[0] as connection:
-            assert connection.recv(100) == ready_probe.REQUEST
-            connection.sendall(reply)
-
-    monkeypatch.chdir(tmp_path)
-    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as threads:
-        address, serving = f"127.0.0.1:{server.getsockname()[1]}", threads.submit(serve)
+    with server_that_replies(ready_probe.REQUEST, reply) as address:
         assert probe.run([address, "--ready"]) == status
-        serving.result()
     assert "".join(capsys.readouterr()).endswith(printed)
     assert probe.run([address, "--ready"]) == 3, "nothing listens any more"
 
 
-def test_a_server_without_a_health_service_is_unhealthy() -> None:
-    with ThreadPoolExecutor(1) as threads:
-        server = grpc.server(threads)
-        port = server.add_insecure_port("127.0.0.1:0")
-        server.start()
-        with pytest.raises(probe.NoReply, match="refused the health check"):
-            probe.check(f"127.0.0.1:{port}", 5.0)
-        server.stop(None).wait()
-
-
 @pytest.mark.parametrize(
-    "frames",
-    [
-        [],
-        [(HEADERS, END_STREAM, b"")],
-        [(RST_STREAM, 0, bytes(4))],
-        [(SETTINGS, 0, b""), (DATA, END_STREAM, b"")],
-        [(DATA, 0, struct.pack(">BI", 0, 2) + b"\x08\x09")],  # An unknown status.
-        # Compressed, although the client did not offer that.
-        [(DATA, 0, struct.pack(">BI", 1, 2) + b"\x08\x01")],
-        [(DATA, 0, struct.pack(">BI", 0, 3) + b"\x10\x01\x01")],
-    ],
+    ("option", "sent"), [("--alive", ready_probe.LIVENESS_REQUEST), ("--ready", ready_probe.REQUEST)]
 )
-def test_unexpected_replies_count_as_no_reply(frames: list[tuple[int, int, bytes]]) -> None:
-    with pytest.raises(ValueError, match="health check"):
-        probe._read_status(iter(frames))
-
-
-def test_a_status_may_come_in_pieces_and_padded() -> None:
-    pieces = [(DATA, 0, bytes(3)), (DATA, 0, b"\0\x02\x08"), (DATA, probe.PADDED, b"\x02\x01\0\0")]
-    assert probe._read_status(iter(pieces)) == "SERVING"
+@pytest.mark.parametrize(
+    ("reply", "reason"), [(b"", "was closed"), (b"HTTP/1.1 400 \xff", "is not that of a replica or node")]
+)
+def test_unexpected_replies_count_as_no_reply(
+    option: str, sent: bytes, reply: bytes, reason: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with server_that_replies(sent, reply, reply) as address:  # The second request would use TLS files.
+        assert probe.run([address, option, "--timeout", "30"]) == 3
+    assert capsys.readouterr().err.endswith(f"{reason}\n")
 
 
 @pytest.mark.parametrize(

@@ -58,12 +58,6 @@ def test_ctrl_c_ends_the_wait_of_health_during_a_check(judge):
         signal.signal(signal.SIGINT, before)
 
 
-def test_health_does_not_wait_for_a_release_that_reports_no_readiness(judge):
-    judge.side_effect = [("NOT_READY", f"a:1 is not ready: {probe.NO_READINESS}")]
-    result = run("health a:1 --ready --wait")
-    assert result.exit_code == 1 and "upgrade it" in result.stderr
-
-
 @pytest.mark.costly
 def test_health_outlasts_a_closed_connection_but_not_a_foreign_certificate():
     for directory in ("pki", "other"):

@@ -206,6 +206,7 @@ def test_nodes_roll_back_within_the_hour_and_under_a_hold_and_otherwise_rise(nod
     before = placement(nodes.settled_status(new, 3))
 
     for n in range(3):
+        assert nodes.run(new, "health", nodes.addresses[n], "--wait").stdout == "SERVING\n"
         nodes.restart(n, new, commands=new if n % 2 else old)
         # At first, the leaders of the group and of the controllers still run the old release.
         until(lambda n=n: not nodes.readiness(new, n).returncode, seconds=90)

@@ -33,7 +33,7 @@ from tests.cluster.grpc_example import counted, install_node_client
 from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.processes import PORTS
-from tests.wire.raw_records import anonymous_hello
+from tests.wire.raw_records import HTTP2_PREFACE, anonymous_hello
 
 RETRY = {"maxAttempts": 5, "initialBackoff": "0.1s", "maxBackoff": "1s", "backoffMultiplier": 2}
 CONFIG = {
@@ -62,7 +62,7 @@ def test_only_a_whole_client_hello_decides_by_its_alpn(protocols, record_bytes):
 
 
 def test_other_first_bytes_are_recognized_within_a_bound():
-    firsts = [b"PR", b"PRI", probe.PREFACE, anonymous_hello("c"), b"POST /", b"\x16\3\1\0\4" + bytes(4)]
+    firsts = [b"PR", b"PRI", HTTP2_PREFACE, anonymous_hello("c"), b"POST /", b"\x16\3\1\0\4" + bytes(4)]
     assert [is_grpc(first) for first in firsts] == [None, True, True, False, False, False]
     assert is_grpc(client_hello(*map(str, range(2000)), "h2")[:4096])
 

@@ -90,6 +90,7 @@ def test_the_probes_pass_while_the_shared_files_are_unusable_and_fail_for_a_froz
 
     group = f"127.0.0.1:{nodes.ports[0] + 6}"
     until(lambda: nodes.health(0, "").stdout == "SERVING\n")
+    assert nodes.health(3, "").stdout == "NO_REPLICAS\n"
     with ExitStack() as stack:
         Path("pki/127.0.0.1").rename("kept")
         stack.callback(Path("kept").rename, "pki/127.0.0.1")

@@ -7,6 +7,8 @@ from random import Random
 from shardkv.wire.rpc.handshake import NONCE_BYTES, Hello
 from shardkv.wire.rpc.stream import CALL, PROTOCOL_VERSION, RECORD, pack_hello
 
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+
 
 def damage(sound: bytes, rng: Random) -> bytes:
     """Change, remove, repeat or insert a few bytes."""

@@ -23,7 +23,7 @@ from tests.cli.commands import forget
 from tests.helpers.refusals import assert_refused
 from tests.node.command_line import run
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, write_files
-from tests.wire.raw_records import anonymous_hello
+from tests.wire.raw_records import HTTP2_PREFACE, anonymous_hello
 
 CA = new_ca("ca")
 MISSING = "--tls-cert no.pem --tls-key no.key --tls-ca no-ca.pem"
@@ -52,17 +52,24 @@ def server(tmp_path, monkeypatch):
     async def listen():
         handler = mock.AsyncMock(return_value=ok_reply(b""))
         authenticator = Authenticator(Member("c", 1, 1))
-        listener = Listener(authenticator, handler, None, None, audit=audit, is_serving=lambda: True)
+        listener = Listener(authenticator, handler, None, None, audit=audit, serving_status=status)
         await listener.open("127.0.0.1", 0, tls.server)
         return listener
 
     monkeypatch.chdir(tmp_path)
     tls, audit = write_files(tmp_path / "server", [new_leaf(CA)], [CA]), mock.Mock()
+    status = mock.AsyncMock(return_value="SERVING")
     with loop_on_a_thread() as loop:
         listener = asyncio.run_coroutine_threadsafe(listen(), loop).result()
         port = listener.acceptor.port
         yield SimpleNamespace(
-            listener=listener, port=port, address=f"127.0.0.1:{port}", tls=tls, audit=audit, loop=loop
+            listener=listener,
+            port=port,
+            address=f"127.0.0.1:{port}",
+            tls=tls,
+            audit=audit,
+            loop=loop,
+            status=status,
         )
         asyncio.run_coroutine_threadsafe(listener.close(), loop).result()
     forget()
@@ -93,7 +100,7 @@ def test_a_probe_passes_with_any_files_and_is_not_audited(server, option, status
 
 
 def test_a_replica_without_a_leader_is_alive(server):
-    server.listener.is_serving = lambda: False
+    server.status.return_value = "NOT_SERVING"
     result = run(f"health {server.address} --alive {MISSING}")
     assert (result.exit_code, result.stdout) == (0, "NOT_SERVING\n")
 
@@ -110,19 +117,40 @@ def test_a_blocked_event_loop_fails_the_probe_although_the_kernel_accepts_it(ser
     assert run(f"health {server.address} {option} --timeout 30").exit_code == 0
 
 
-def test_a_plain_health_check_still_needs_its_files(server):
+def test_a_plain_health_check_needs_the_files_that_it_is_given(server):
     assert probe.run([server.address, *MISSING.split()]) is None
     assert_refused(run(f"health {server.address} {MISSING}"), 2, "no.pem does not exist")
     assert probe.run([server.address, "--tls-ca", "server/ca.pem"]) is None
-    assert_refused(run(f"health {server.address}"), 3, "does not answer")
+    assert run(f"health {server.address}").stdout == "SERVING\n"
+
+
+@pytest.mark.parametrize("status", ["SERVING", "NOT_SERVING", "NO_REPLICAS"])
+def test_every_status_is_the_same_inside_tls(server, status):
+    server.status.return_value = status
+    assert probe.check(server.address, 30, server.tls.client()) == status
+    assert server.listener.acceptor.status().handshakes_begun == (2 if status == "NOT_SERVING" else 1)
+
+
+@pytest.mark.parametrize(
+    ("is_usable", "is_spare", "status"),
+    [(True, False, "SERVING"), (False, False, "NOT_SERVING"), (False, True, "NO_REPLICAS")],
+)
+def test_a_node_of_0_17_shows_its_status_only_to_a_probe_that_offers_http2(server, is_usable, is_spare, status):
+    server.status.side_effect = ["NOT_SERVING", "SERVING"]  # The second reply is that of its replica.
+    if not is_usable:
+        port = GrpcPort()
+        port.is_spare = lambda: is_spare
+        server.listener.acceptor.divert = port.divert
+    assert probe.check(server.address, 30, server.tls.client()) == status
 
 
 def test_a_probe_uses_tls_if_the_server_rejects_it_without(server, monkeypatch):
-    """An older release does that, and so does a server behind a forwarded port."""
+    """A server behind a forwarded port does that."""
     monkeypatch.setattr(acceptor, "is_same_machine", lambda *_: False)
     assert reply_to(server.port, ready_probe.LIVENESS_REQUEST) == b""
     assert reply_to(server.port, ready_probe.REQUEST) == b""
     assert run(f"health {server.address} --ready {options_of(server.tls)}").stdout == "READY\n"
+    assert_refused(run(f"health {server.address}"), 3, "the connection was closed")
     assert_refused(run(f"health {server.address} --alive {MISSING}"), 2, "no.pem does not exist")
 
 
@@ -134,7 +162,7 @@ def test_a_probe_sends_nothing_without_tls_to_another_machine(server, monkeypatc
 
 
 @pytest.mark.parametrize(
-    "first", [anonymous_hello("c"), probe.PREFACE, b"ALIVE?", ready_probe.REQUEST + anonymous_hello("c")]
+    "first", [anonymous_hello("c"), HTTP2_PREFACE, b"ALIVE?", ready_probe.REQUEST + anonymous_hello("c")]
 )
 def test_nothing_but_a_whole_probe_gets_a_reply_without_tls(server, first):
     assert reply_to(server.port, first) == b""
@@ -160,17 +188,14 @@ def test_only_loopback_and_the_own_address_are_the_same_machine(own, peer, is_sa
     ("is_usable", "is_spare", "status"),
     [(True, False, b"SERVING"), (False, False, b"NOT_SERVING"), (False, True, b"NO_REPLICAS")],
 )
-def test_a_node_replies_itself_with_the_status_of_its_replicas(is_usable, is_spare, status):
+def test_a_node_has_the_status_of_its_replicas(is_usable, is_spare, status):
     async def main(stack):
         port = GrpcPort()
         port.is_spare = lambda: is_spare
         stack.enter_context(port.add_replica())  # This replica never replies.
         receiver = HandoffReceiver(stack.enter_context(port.add_replica()), lambda: is_usable, None)
         await asyncio.sleep(0)
-        client, accepted = (stack.enter_context(end) for end in socket.socketpair())
-        client.send(ready_probe.LIVENESS_REQUEST)
-        assert await port.divert(accepted)
-        assert client.recv(100) == status
+        assert await port.status() == status.decode()
         await receiver.close()
         stack.close()
 
@@ -184,6 +209,6 @@ def test_a_node_without_a_usable_replica_gives_grpc_the_same_status(is_spare, st
     port.is_spare = lambda: is_spare
     client, accepted = socket.socketpair()
     with client, accepted:
-        client.send(probe.PREFACE)
+        client.send(HTTP2_PREFACE)
         assert asyncio.run(port.divert(accepted))
         assert client.recv(100, socket.MSG_DONTWAIT).endswith(status)

@@ -11,7 +11,7 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import Listener
-from shardkv.wire.rpc.ready_connection import ReadyConnection
+from shardkv.wire.rpc.ready_connection import ProbeConnection
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util.ready_probe import MAX_REPLY_BYTES
 
@@ -41,7 +41,7 @@ def test_a_closed_probe_frees_its_slot_and_leaves_no_check_running(has_reply):
 
     async def main():
         reply = asyncio.get_running_loop().create_future()
-        connection = ReadyConnection(lambda method, payload: reply, inbound)
+        connection = ProbeConnection(lambda: reply, inbound)
         if has_reply:
             reply.set_result(ok_reply(b""))
         connection.connection_made(transport)

@@ -22,7 +22,7 @@ Special cases:
     _message_size.py        turns a request or a reply that is too large for a message into an error
     held_calls.py           keeps the calls that a server holds back from blocking their stream
     handoff.py              passes gRPC connections from a node to its replicas
-    ready_connection.py     replies to a readiness probe
+    ready_connection.py     replies to a readiness or liveness probe
     abandoned_replicas.py   keeps a client from returning to the replicas that a recovery has abandoned
 
 `_optional_members.py` lists what a dialer may have besides `call` and `close`.

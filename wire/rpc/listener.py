@@ -4,7 +4,7 @@ The first bytes of a connection identify the protocol: HTTP/2 begins with "PRI",
 connection is proxied to the process's gRPC server, which listens on a private Unix socket. So clients of both
 kinds need only one address. `is_grpc` tells them apart before a TLS handshake, for a node's port.
 
-A readiness probe sends "READY?" (`ready_connection.py`), and a liveness probe "ALIVE?" (`util/ready_probe.py`).
+A readiness probe sends "READY?", and a liveness probe "ALIVE?" (`ready_connection.py`, `util/ready_probe.py`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from shardkv.wire.rpc.acceptor import (
     UserRules,
 )
 from shardkv.wire.rpc.handshake import Authenticator
-from shardkv.wire.rpc.ready_connection import ReadyConnection
+from shardkv.wire.rpc.ready_connection import ProbeConnection
 from shardkv.wire.rpc.server_stream import ServerMessageHandler, ServerStream
 from shardkv.wire.rpc.stream import MAGIC, hello_size
 from shardkv.wire.security.auth import (
@@ -437,11 +437,9 @@ class _PendingConnection(asyncio.Protocol):
         if self._first.startswith(HTTP2.magic):
             self._start_grpc_proxy()
         elif READY_PROBE.matches(self._first):
-            self._switch_protocol(ReadyConnection(self._listener.handler, self._inbound))
+            self._switch_protocol(ProbeConnection(self._listener.readiness, self._inbound))
         elif LIVENESS_PROBE.matches(self._first):
-            status = ready_probe.SERVING if self._listener.is_serving() else ready_probe.NOT_SERVING
-            self._transport.write(status.encode())
-            self._transport.close()
+            self._switch_protocol(ProbeConnection(self._listener.liveness, self._inbound))
         else:
             stream = self._listener.new_stream(self._inbound)
             self._switch_protocol(stream)
@@ -485,11 +483,11 @@ class Listener:
         batch_handler: BatchHandler | None = None,
         users: UserRules | None = None,
         divert: Diverter | None = None,
-        is_serving: Callable[[], bool] = lambda: False,
+        serving_status: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
         """`grpc_socket` returns the gRPC server's private socket. It may start the server, or raise OSError."""
-        self.handler = handler
-        self.is_serving = is_serving
+        self._handler = handler
+        self._serving_status = serving_status
         self._grpc_socket = grpc_socket
         self._streams: WeakSet[ServerStream] = WeakSet()
 
@@ -517,6 +515,15 @@ class Listener:
     async def open(self, host: str, port: int, context: Callable[[], ssl.SSLContext] | None = None) -> None:
         """Listen, or raise OSError. `context` returns the TLS context for the next connection."""
         await self.acceptor.open(host, port, context)
+
+    async def readiness(self) -> bytes:
+        """The reply to a readiness probe."""
+        return await self._handler("node.ready", b"")
+
+    async def liveness(self) -> bytes:
+        """The reply to a liveness probe."""
+        status = await self._serving_status() if self._serving_status else ready_probe.NOT_SERVING
+        return status.encode()
 
     def recheck(self) -> None:
         """Close the streams whose login would now fail. Call this when users or secrets have changed."""

@@ -1,21 +1,21 @@
-"""The server's end of a readiness probe (`wire/util/ready_probe.py`)."""
+"""The server's end of a readiness or liveness probe (`wire/util/ready_probe.py`)."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import cast
 
-from shardkv.wire.calls import Handler
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.util.ready_probe import MAX_REPLY_BYTES
 from shardkv.wire.util.tasks import cancel
 
 
-class ReadyConnection(asyncio.Protocol):
+class ProbeConnection(asyncio.Protocol):
     """Replies once, and closes. It never logs in, so it has the limits and the deadline of such connections."""
 
-    def __init__(self, handler: Handler, inbound: Inbound) -> None:
-        self._handler = handler
+    def __init__(self, find_reply: Callable[[], Awaitable[bytes]], inbound: Inbound) -> None:
+        self._find_reply = find_reply
         self._inbound = inbound
         self._task: asyncio.Task[None] | None = None
 
@@ -25,7 +25,7 @@ class ReadyConnection(asyncio.Protocol):
 
     async def _reply(self, transport: asyncio.Transport) -> None:
         try:
-            reply = await self._handler("node.ready", b"")
+            reply = await self._find_reply()
             transport.write(reply[:MAX_REPLY_BYTES])
         finally:
             transport.close()

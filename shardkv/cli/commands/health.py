@@ -89,7 +89,7 @@ def _wait_for(check: Callable[[], str], seconds: float, output: str) -> str:
 def _may_recover(error: Exception) -> bool:
     """Other subclasses of SSLError mean a closed connection, as from a process that stops."""
     is_tls_mismatch = type(error.__cause__) in (SSLError, SSLCertVerificationError)
-    return isinstance(error, Failed) and not is_tls_mismatch and probe.NO_READINESS not in str(error)
+    return isinstance(error, Failed) and not is_tls_mismatch
 
 
 def _load_tls() -> SSLContext | None:

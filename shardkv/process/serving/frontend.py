@@ -24,6 +24,7 @@ from shardkv.wire.rpc.acceptor import UserRules
 from shardkv.wire.rpc.listener import GrpcConnections, Listener
 from shardkv.wire.rpc.server_stream import timed
 from shardkv.wire.security.auth import may_assert_users
+from shardkv.wire.util.ready_probe import NOT_SERVING, SERVING
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +84,7 @@ class Frontend:
                 max_connections_of=quotas.max_connections,
                 on_over_quota=lambda user: quotas.throttling.record(user, "connections"),
             ),
-            is_serving=self.health.is_serving,
+            serving_status=self._serving_status,
         )
         self._listeners = Listeners(options, options.descriptors, audit)
 
@@ -115,6 +116,9 @@ class Frontend:
         options = self._resources.options
         own = [(options.gid, number) for number in self._server.replica.membership.abandoned]
         return announcement_of([*own, *options.abandoned])
+
+    async def _serving_status(self) -> str:
+        return SERVING if self.health.is_serving() else NOT_SERVING
 
     def _is_usable(self) -> bool:
         return self.health.is_serving() and self._authorizer.admits_clients
