@@ -50,6 +50,7 @@ from shardkv.wire.calls import Reason, Rejection
 from shardkv.wire.kv.frames import DELETE_RANGE, GET, RANGE, RANGE_BACK, SCAN_OP, Status
 from shardkv.wire.kv.transactions import KINDS_WITH_BODY
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
+from shardkv.wire.util.error_kind import ErrorWithKind
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +67,7 @@ class Claim:
     user: str = ""  # The user who ran the transaction. The servers keep each user's sessions apart.
 
 
-class ShardKVError(Exception):
+class ShardKVError(ErrorWithKind, kind="ShardKVError"):
     """The base class of a clerk's errors. All can be pickled, so that worker processes can pass them on."""
 
     _reason = Reason.OTHER  # The cause of the server's rejection, for `reason_of`.
@@ -119,19 +120,19 @@ def reason_of(error: ShardKVError) -> Reason:
     return error._reason
 
 
-class KeyTooLarge(ShardKVError):
+class KeyTooLarge(ShardKVError, kind="KeyTooLarge"):
     """The key is empty, or longer than the limit. The operation had no effect."""
 
 
-class ValueTooLarge(ShardKVError):
+class ValueTooLarge(ShardKVError, kind="ValueTooLarge"):
     """The value, or the result of an append, is larger than the limit. The operation had no effect."""
 
 
-class NotANumber(ShardKVError):
+class NotANumber(ShardKVError, kind="NotANumber"):
     """The value is not a 64-bit decimal integer, so `incr` cannot add to it. The operation had no effect."""
 
 
-class DecodeError(ShardKVError, ValueError):
+class DecodeError(ShardKVError, ValueError, kind="DecodeError"):
     """A namespace's codec cannot read a stored value.
 
     `key` is the value's full key, and `__cause__` is the codec's own error.
@@ -143,11 +144,11 @@ class DecodeError(ShardKVError, ValueError):
         self.key = key
 
 
-class CounterOverflow(ShardKVError):
+class CounterOverflow(ShardKVError, kind="CounterOverflow"):
     """The increment or the counter's new value does not fit into 64 bits. The operation had no effect."""
 
 
-class Busy(ShardKVError):
+class Busy(ShardKVError, kind="Busy"):
     """Too many calls are outstanding, or the quota of the user or of the key's prefix is used up.
 
     The operation had no effect. Retry it after `retry_after` seconds.
@@ -159,30 +160,30 @@ class Busy(ShardKVError):
         self.retry_after = retry_after
 
 
-class OutOfSpace(ShardKVError):
+class OutOfSpace(ShardKVError, kind="OutOfSpace"):
     """The group's disks are nearly full. The write had no effect.
 
     Reads still work. So do deletes, unless the disks are too full even for those.
     """
 
 
-class BeingRestored(ShardKVError):
+class BeingRestored(ShardKVError, kind="BeingRestored"):
     """The key's shard serves nothing until a restore has finished writing it. The operation had no effect."""
 
 
-class PermissionDenied(ShardKVError):
+class PermissionDenied(ShardKVError, kind="PermissionDenied"):
     """The caller is not authenticated, or its role does not permit the operation, which had no effect."""
 
 
-class Unavailable(ShardKVError, ConnectionError):
+class Unavailable(ShardKVError, ConnectionError, kind="Unavailable"):
     """No server could be reached in time, so the operation was not sent. The message lists what was tried."""
 
 
-class DeadlineExceeded(ShardKVError, TimeoutError):
+class DeadlineExceeded(ShardKVError, TimeoutError, kind="DeadlineExceeded"):
     """The timeout has passed. The operation had no effect, unless this is an OutcomeUnknown."""
 
 
-class Overloaded(Busy, DeadlineExceeded):
+class Overloaded(Busy, DeadlineExceeded, kind="Overloaded"):
     """The group is too overloaded to serve the operation before its timeout. The operation had no effect.
 
     It can be caught as Busy or as DeadlineExceeded.
@@ -194,7 +195,7 @@ def busy_error(text: str, rejection: Rejection) -> Busy:
     return (Overloaded if rejection.reason is Reason.OVERLOADED else Busy)(text, rejection.retry_after)
 
 
-class OutcomeUnknown(DeadlineExceeded):
+class OutcomeUnknown(DeadlineExceeded, kind="OutcomeUnknown"):
     """The write was sent, but no reply shows whether it was applied. It may still take effect later.
 
     If it takes effect, it does so before any later write of the same clerk to the same key. The later write
@@ -205,11 +206,11 @@ class OutcomeUnknown(DeadlineExceeded):
     """For a transaction, pass this to `settle` to learn the outcome later, from any process."""
 
 
-class SessionExpired(OutcomeUnknown):
+class SessionExpired(OutcomeUnknown, kind="SessionExpired"):
     """A retry came so late that the servers no longer know the write's outcome. They did not apply it again."""
 
 
-class PartlyDeleted(OutcomeUnknown):
+class PartlyDeleted(OutcomeUnknown, kind="PartlyDeleted"):
     """A `delete_range` stopped before the end of its range. `__cause__` is the error that stopped it.
 
     All keys below `rest` are deleted, and `deleted` is their number. The cause shows whether the page that
@@ -222,15 +223,15 @@ class PartlyDeleted(OutcomeUnknown):
         self.deleted, self.rest = deleted, rest
 
 
-class LockTimeout(DeadlineExceeded):
+class LockTimeout(DeadlineExceeded, kind="LockTimeout"):
     """Other callers held the lock for the whole `wait`. This caller neither holds it nor will get it later."""
 
 
-class LockLost(ShardKVError):
+class LockLost(ShardKVError, kind="LockLost"):
     """The lock was lost before its block ended, so another holder may have done the same work concurrently."""
 
 
-class ClaimLost(ShardKVError):
+class ClaimLost(ShardKVError, kind="ClaimLost"):
     """A queue's job no longer belongs to this worker. The call had no effect on the jobs in `jobs`.
 
     Usually another worker has taken the job, because this one was paused or cut off for over half the TTL.
@@ -242,7 +243,7 @@ class ClaimLost(ShardKVError):
         self.jobs = tuple(jobs)
 
 
-class TransactionConflict(ShardKVError):
+class TransactionConflict(ShardKVError, kind="TransactionConflict"):
     """Something that the transaction read has changed. It had no effect and never will, so run it again.
 
     `key` is the key that has changed, or the start of the range that has.
@@ -257,15 +258,15 @@ class TransactionConflict(ShardKVError):
         return str(self.args[0])
 
 
-class TransactionMisused(ShardKVError):
+class TransactionMisused(ShardKVError, kind="TransactionMisused"):
     """Calls of one transaction overlapped, or transactions were nested. The call had no effect."""
 
 
-class TransactionClosed(ShardKVError):
+class TransactionClosed(ShardKVError, kind="TransactionClosed"):
     """The transaction or the batch has ended, and accepts no more calls. The call had no effect."""
 
 
-class TransactionTooLarge(ShardKVError):
+class TransactionTooLarge(ShardKVError, kind="TransactionTooLarge"):
     """The transaction has too many keys, shards or bytes. It had no effect.
 
     A transaction that is large or spans groups is sent in at most 64 parts. Each part has up to 256 reads and
@@ -274,15 +275,15 @@ class TransactionTooLarge(ShardKVError):
     """
 
 
-class SnapshotExpired(ShardKVError):
+class SnapshotExpired(ShardKVError, kind="SnapshotExpired"):
     """The snapshot is closed, or no replica has it any more. Take a new one, and start reading again."""
 
 
-class BadRequest(ShardKVError):
+class BadRequest(ShardKVError, kind="BadRequest"):
     """A server rejected the operation, and would reject a retry too. The operation had no effect."""
 
 
-class BatchError(ShardKVError):
+class BatchError(ShardKVError, kind="BatchError"):
     """Some writes of a batch were not applied, or have an unknown outcome. `outcomes` has one per write."""
 
     def __init__(self, outcomes: Sequence[bool | int | ShardKVError | None]) -> None:
@@ -296,11 +297,11 @@ class BatchError(ShardKVError):
         )
 
 
-class BatchTooLarge(BatchError, ValueTooLarge):
+class BatchTooLarge(BatchError, ValueTooLarge, kind="BatchTooLarge"):
     """All failed writes of a batch would have made their values too large."""
 
 
-class BatchDenied(BatchError, PermissionDenied):
+class BatchDenied(BatchError, PermissionDenied, kind="BatchDenied"):
     """All failed writes of a batch were denied to the caller."""
 
 
@@ -314,29 +315,29 @@ def batch_error(outcomes: Sequence[bool | int | ShardKVError | None]) -> BatchEr
     return BatchError(outcomes)
 
 
-class Stale(ShardKVError):
+class Stale(ShardKVError, kind="Stale"):
     """A watch or mirror may be out of date: it is older than its `max_age`, or its event loop has ended.
 
     It remains open, and recovers once it has caught up with the cluster.
     """
 
 
-class ChangesLost(ShardKVError):
+class ChangesLost(ShardKVError, kind="ChangesLost"):
     """The servers do not have all changes that `history`, `undo` or a watch with `reset=False` needs.
 
     The watch has ended. To go on, watch without `after`, which lists the current keys.
     """
 
 
-class UndoConflict(ShardKVError):
+class UndoConflict(ShardKVError, kind="UndoConflict"):
     """An `undo` cannot revert whole transactions. Its message names the keys that are in the way."""
 
 
-class ClerkClosed(ShardKVError):
+class ClerkClosed(ShardKVError, kind="ClerkClosed"):
     """The clerk is closed. The operation had no effect."""
 
 
-class ClusterReplaced(ShardKVError):
+class ClusterReplaced(ShardKVError, kind="ClusterReplaced"):
     """Another cluster has taken the addresses of the clerk's, as after a restore. The call had no effect.
 
     A clerk stays with its first cluster, because its locks, jobs and versions mean nothing in another. Restart
@@ -344,7 +345,7 @@ class ClusterReplaced(ShardKVError):
     """
 
 
-class ForkedClerk(ShardKVError):
+class ForkedClerk(ShardKVError, kind="ForkedClerk"):
     """A forked child used a lock or a job that its parent holds, or a transaction that its parent opened. The
     call had no effect. The clerk itself keeps working in the child.
     """

@@ -326,7 +326,7 @@ class Session:
 # and continues in a new session.
 
 
-class InSeveralGroups(ShardKVError):
+class InSeveralGroups(ShardKVError, kind="InSeveralGroups"):
     """Nothing was applied, because only a single-group transaction can return the results of its writes."""
 
 

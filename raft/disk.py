@@ -30,6 +30,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from shardkv.raft.errors import CorruptState, DirectoryInUse
 from shardkv.raft.file_permissions import FILE_MODE, make_directory
+from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, write_all
 from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_file
 from shardkv.wire.util.tasks import resolve
@@ -419,7 +420,7 @@ UNREADABLE_ERRNOS = known_errnos("EIO", "ENODATA", "EILSEQ", "EUCLEAN", "EBADMSG
 SECTOR_BYTES = 4096
 
 
-class Unreadable(OSError):
+class Unreadable(OSError, ErrorWithKind, kind="Unreadable"):
     """The disk cannot read the file at this offset."""
 
     def __init__(self, error: OSError, file: str, offset: int) -> None:

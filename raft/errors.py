@@ -25,6 +25,7 @@ from __future__ import annotations
 from math import ceil
 
 from shardkv.wire.calls import busy_text
+from shardkv.wire.util.error_kind import ErrorWithKind
 
 
 class RaftError(Exception):
@@ -87,11 +88,11 @@ class PeerFault(Exception):
         self.sender = sender
 
 
-class StorageError(Exception):
+class StorageError(ErrorWithKind, kind="StorageError"):
     """The disk or its contents cannot be used."""
 
 
-class CorruptLog(StorageError):
+class CorruptLog(StorageError, kind="CorruptLog"):
     """The log is corrupt, or lacks something that it once had, so the replica cannot run."""
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
@@ -106,7 +107,7 @@ class CorruptLog(StorageError):
         self.file, self.offset, self.reason = file, offset, reason
 
 
-class CorruptEntry(StorageError):
+class CorruptEntry(StorageError, kind="CorruptEntry"):
     """An entry failed its checksum just before it was written, so it has changed in this replica's memory.
 
     The entry was intact when it arrived, so this machine's memory cannot be trusted. The replica stops before
@@ -118,7 +119,7 @@ class CorruptEntry(StorageError):
         self.index = index
 
 
-class CorruptState(StorageError):
+class CorruptState(StorageError, kind="CorruptState"):
     """A file of the state machine is corrupt. The log is intact, so the other replicas can repair this one.
 
     The replica stops serving at once, because other data that it has read may be wrong too.
@@ -129,7 +130,7 @@ class CorruptState(StorageError):
         self.file, self.reason = file, reason
 
 
-class NewerFormat(StorageError):
+class NewerFormat(StorageError, kind="NewerFormat"):
     """A file has a format that this installation cannot read. It is not corrupt, and must be kept."""
 
     def __init__(self, file: str, reason: str) -> None:
@@ -137,13 +138,13 @@ class NewerFormat(StorageError):
         self.file = file
 
 
-class DirectoryInUse(StorageError):
+class DirectoryInUse(StorageError, kind="DirectoryInUse"):
     """Another running process holds the data directory."""
 
 
-class WrongMembers(StorageError):
+class WrongMembers(StorageError, kind="WrongMembers"):
     """This replica and its leader were bootstrapped with different members, so quorums might not overlap."""
 
 
-class WrongDirectory(StorageError):
+class WrongDirectory(StorageError, kind="WrongDirectory"):
     """The data directory belongs to another replica, group, cluster or format version."""

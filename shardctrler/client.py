@@ -51,6 +51,7 @@ from shardkv.wire.security.sealing import STATE_PURPOSE, Sealing, no_sealing, se
 from shardkv.wire.util.address import LeaderTracker, host_of, split_address
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv.wire.util.steps import run_in_steps
 from shardkv.wire.util.tasks import cancel
 
@@ -88,7 +89,7 @@ ACCOUNT_OPERATIONS = frozenset(
 REPORTED_REASONS = (Reason.NEW_LEADER, Reason.CERTIFICATE_REJECTED)
 
 
-class ControllerUnavailable(Exception):
+class ControllerUnavailable(ErrorWithKind, kind="ControllerUnavailable"):
     """No controller replied with a result in time. The message lists what was tried."""
 
     def __init__(
@@ -121,15 +122,15 @@ class ControllerUnavailable(Exception):
         return ControllerUnavailable(text, self.retry_after, self.tried, self.has_replied, self.reason)
 
 
-class BadQuery(Exception):
+class BadQuery(ErrorWithKind, kind="BadQuery"):
     """A controller rejected the call as malformed or impossible."""
 
 
-class DataIsLost(BadQuery):
+class DataIsLost(BadQuery, kind="DataIsLost"):
     """An admin has declared this group's data lost. Other groups have its shards, so it must not serve."""
 
 
-class AccessDenied(Exception):
+class AccessDenied(ErrorWithKind, kind="AccessDenied"):
     """The caller is not authenticated, or its role does not allow the call. Nothing was done."""
 
     def __init__(self, text: str, reason: Reason = Reason.OTHER) -> None:

@@ -33,7 +33,7 @@ PART_FILL_BYTES = MAX_PARTICIPANT_BYTES * 7 // 8
 MAX_UNSPLIT_BYTES = 20 << 20
 
 
-class PartsTooLarge(TransactionTooLarge, ValueTooLarge):
+class PartsTooLarge(TransactionTooLarge, ValueTooLarge, kind="PartsTooLarge"):
     """The servers cannot hold the transaction's parts. It had no effect.
 
     The servers themselves reject such a part as they do a large value, so programs may catch either base class.

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 from shardkv.client.undo.pager import TimedChange
 from shardkv.client.undo.records import ChangeFacts, KeyRecord, facts_of, fold
 from shardkv.wire.kv.history import LoggedTransaction
+from shardkv.wire.util.error_kind import ErrorWithKind
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -37,7 +38,7 @@ MAX_PAGE_KEYS = 4000
 MAX_PAGE_BYTES = 12 << 20
 
 
-class PlanFileError(OSError):
+class PlanFileError(OSError, ErrorWithKind, kind="PlanFileError"):
     """The plan's temporary file cannot be created, written or read."""
 
 

@@ -17,6 +17,7 @@ import shardkv
 from shardkv import otel, testing
 from shardkv.client.namespace import codecs
 from shardkv.process import local_cluster
+from shardkv.wire.util.error_kind import ErrorWithKind
 
 from .markdown import WIDTH, fenced, inline, link, prose, table
 
@@ -208,7 +209,7 @@ def describe_class(cls: type, twin: type | None = None) -> Iterator[str]:
     yield constructor_of(cls)
     yield from prose(ast.get_docstring(class_node(cls)[0]) or "", "python")
     if issubclass(cls, Exception):
-        bases = [base.__name__ for base in cls.__bases__]
+        bases = ["Exception" if base is ErrorWithKind else base.__name__ for base in cls.__bases__]
         yield "Bases: " + ", ".join(link(base) if base in shardkv.__all__ else f"`{base}`" for base in bases)
     if twin:
         blocking = {name: without_async(member) for name, member in members_of(twin).items()}

@@ -11,7 +11,7 @@ import click
 from shardkv.cli.main import SHARED_OPTIONS
 from shardkv.cli.main import main as root_command
 
-from .error_kinds import error_kinds
+from .error_kinds import ERROR_KINDS
 from .markdown import fenced, inline, link, prose, table
 
 COMMANDS_INTRODUCTION = """\
@@ -97,5 +97,7 @@ def commands_page() -> Iterator[str]:
         if connects:
             yield "It also takes the [connection options](#connection-options)."
     yield from ("## Error kinds", ERRORS_INTRODUCTION)
-    kinds = [(f"`{kind}`", ", ".join(map(str, exits)), inline(text)) for kind, exits, text in error_kinds()]
+    kinds = [
+        (f"`{kind}`", ", ".join(map(str, exits)), inline(text)) for kind, (exits, text) in ERROR_KINDS.items()
+    ]
     yield table(["kind", "exit status", "meaning"], kinds)

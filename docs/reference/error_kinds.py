@@ -1,221 +1,184 @@
-"""Finds every `kind` that a command's JSON error can have, for the command reference.
+"""The table of every `kind` that a command's JSON error can have, which the command reference prints.
 
-A kind is the class name of an error that `explain_error` expects, the code of a rejection by the controllers,
-or a literal in an error document or in a call of `KIND_ARGUMENTS`. If this module meets a kind that it cannot
-describe, or code that computes a kind in a new way, it raises ValueError.
+Scripts read these kinds, so never rename or remove one that was released. An exception names its row in its
+class statement (`wire/util/error_kind.py`). The other rows are named by `RejectionCode`, by `BUILTIN_KINDS` of
+`admin/errors.py`, or where `Failed` is raised. `tests/cli/test_error_kinds.py` checks all of them.
 """
 
-from __future__ import annotations
-
-import ast
-import errno
-import importlib
-import pkgutil
-import re
-from collections import defaultdict
-from collections.abc import Iterator
-from pathlib import Path
-
-import shardkv
-from shardkv.admin import errors
-from shardkv.admin.errors import DEFAULT_KINDS, REJECTED, explain_error
-from shardkv.cli.commands.lock import NOT_FOUND, NOT_RUNNABLE
-from shardkv.process.directory.identity import CannotStart
-from shardkv.raft.errors import StorageError
-from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.wire.rpc.acceptor import TooFewDescriptors
-
-# The functions that take a kind, each with the positions of the kind and of the exit status.
-KIND_ARGUMENTS = {"Failed": (2, 1), "report_failure": (2, 1), "CannotServe": (0, None)}
-# The arguments that compute a kind, by file. `find_kinds` covers all their values.
-COMPUTED_KINDS = {
-    "admin/load_dump.py": {"error.kind", "type(error).__name__"},
-    "admin/map_changes.py": {"rejection.kind"},
-    "cli/commands/lock.py": {"type(error).__name__"},
-    "cli/commands/node.py": {"CannotStart.__name__", "type(error).__name__"},
-    "cli/commands/serve.py": {"error.kind"},
-    "cli/common.py": {"kind_of(error)"},
-    "cli/main.py": {"error.kind", "type(error).__name__"},
-    "cli/map_rebuild.py": {"reply.get('kind', '')"},
-    "process/serving/run.py": {"type(error).__name__"},
-}
-# `serve` and `node` report these errors and their subclasses by name, without `explain_error`.
-SERVER_ERRORS = (CannotStart, StorageError, TooFewDescriptors)
-# The first class is reported by its code, and the second as CannotStart. `backup create` catches the others.
-NEVER_NAMED = {"AdminRefused", "LoginRejected", "SourceDiffers", "_ConfigChanged"}
-NEVER_NAMED |= {"MapChangeRefused", "MapChangeUnfinished"}  # Only `ShardAdmin` raises these.
-
 RARE_FILE_ERROR = "A file operation failed with this Python error, as can happen on a network file system."
-# A class that is not listed here is described by the first sentence of its docstring.
-MEANINGS = {
-    # These kinds are literals.
-    "Bug": "The command met an unexpected error, which you should report with `SHARDKV_TRACEBACK=1`.",
-    "ChangesLost": "The servers no longer have all the changes that the command asked for.",
-    "UndoConflict": "`undo --strict` wrote nothing, because it would skip a key that has changed since.",
-    "Conflict": "`tx` did nothing, because a key did not have the expected value.",
-    "Disk": "The replica has stopped, because it cannot read or write a file. The message gives the cause.",
-    "Interrupted": "Ctrl-C or another signal interrupted the command.",
-    "LeftOut": "`load` has finished, but it skipped some keys, or its source was incomplete.",
-    "Memory": "The replica has stopped, because it ran out of memory.",
-    "NoVerdict": "`verify` has found no violation, but could not check everything.",
-    "NotEnforced": "A permission was taken away, but old credentials may still work, so repeat the command.",
-    "PermissionDenied": "The login was rejected, or its role does not permit the operation.",
-    "Python": "A server was started under `python -O`, which it does not allow.",
-    "Refused": "The command failed for a reason that has no kind of its own. `lock` exits "
-    "with 126 if it cannot run its program, and with 127 if it cannot find it.",
-    "Undecided": "The transaction cannot be resolved yet, so its keys stay locked.",
-    "Unreachable": "A process or a majority of a group did not reply, or a wait did not end in time.",
-    "Usage": "The command line is wrong.",
-    # These kinds are the codes of the controllers.
-    "AlreadyThere": "The shard is already on the group to which it should move.",
-    "AutoOff": "An automatic change of the map was rejected, because the balancer is not on.",
-    "BadQuota": "The quota is invalid, for example because it has no limit or applies to an admin.",
-    "BadRequest": "A server rejected the request as invalid or unsupported, and would reject a retry too.",
-    "BadUser": "The user's name, role, prefixes or token are invalid.",
-    "DifferentGroups": "The two shards cannot merge, because they are on different groups.",
-    "DuplicateGroup": "The group has already joined, or two groups claim the same keys.",
-    "InDoubt": "The controllers were recovered, and reject this change until the recovery is complete.",
-    "KeyOutsideShard": "The key at which the shard should split is not inside that shard.",
-    "LastGroup": "The groups cannot leave, because no group would be left to serve the shards.",
-    "Moving": "The shard was not split or merged, because it was still moving when the timeout ended.",
-    "NoAdmin": "The change would leave the cluster without an admin who can log in.",
-    "NoNeighbour": "The shard has no right neighbour to merge with, or another one than the command names.",
-    "OtherIncarnation": "Another group with different data has the same group number.",
-    "Outdated": "The map or the nodes changed while the command ran, so repeat it.",
-    "Pinned": "An automatic change of the map was rejected, because the shard is pinned.",
-    "SessionExpired": "A retry came so late that its outcome is unknown. The status is 1 for an admin change, "
-    "and 3 for a write.",
-    "TooLarge": "The change of the map, or the list of revocations, would exceed its limit.",
-    "TooManyQuotas": "The cluster already has the maximum number of quotas for prefixes.",
-    "TooManyUsers": "The cluster already has the maximum number of users.",
-    "UnknownGroup": "The map has no group with this number.",
-    "UnknownNode": "The host or id does not identify exactly one node of the cluster.",
-    "UnknownQuota": "The user or prefix has no quota.",
-    "UnknownShard": "The map has no shard with this number.",
-    "UnknownUser": "The cluster has no user with this name.",
-    "Unsafe": "The request was rejected, because it could lose data or make it unavailable.",
-    "UserExists": "The cluster already has a user with this name.",
-    # These kinds are Python's own errors.
-    "FileExistsError": "A file or directory that the command must create exists already.",
-    "FileNotFoundError": "A file or directory does not exist.",
-    "IsADirectoryError": "A path names a directory where the command needs a file.",
-    "MemoryError": "The command ran out of memory.",
-    "NotADirectoryError": "A path names a file where the command needs a directory.",
-    "OSError": "A file or the output cannot be read or written, for example because the disk is full.",
-    "PermissionError": "The operating system denied access to a file or directory.",
-    "UnicodeEncodeError": "An argument that must be text is not valid UTF-8.",
-    **dict.fromkeys(
-        (
-            *("BlockingIOError", "ChildProcessError", "ConnectionAbortedError", "ConnectionRefusedError"),
-            *("ConnectionResetError", "InterruptedError", "ProcessLookupError", "TimeoutError"),
-        ),
-        RARE_FILE_ERROR,
+
+# Each kind has its exit statuses and its meaning.
+ERROR_KINDS: dict[str, tuple[list[int], str]] = {
+    "AccessDenied": ([1], "The controllers rejected the login, or its role does not permit the request."),
+    "AlreadyThere": ([1], "The shard is already on the group to which it should move."),
+    "AutoOff": ([1], "An automatic change of the map was rejected, because the balancer is not on."),
+    "BackupError": ([1], "A backup, an archive or a restore failed for a reason without a kind of its own."),
+    "BadCertificate": ([1], "A TLS file is missing or corrupt, or the files do not belong together."),
+    "BadQuery": ([1], "A controller rejected the call as malformed or impossible."),
+    "BadQuota": ([1], "The quota is invalid, for example because it has no limit or applies to an admin."),
+    "BadRequest": (
+        [1],
+        "A server rejected the request as invalid or unsupported, and would reject a retry too.",
     ),
-    # The docstrings of these classes are written for programmers.
-    "AccessDenied": "The controllers rejected the login, or its role does not permit the request.",
-    "BackupError": "A backup, an archive or a restore failed for a reason without a kind of its own.",
-    "CallLost": "A request for a replica's data or log got no reply.",
-    "CannotStart": "The server or node cannot start, for example because of its options, ports or directory.",
-    "ClerkClosed": "The command's client was closed while a call was in progress.",
-    "ClusterError": "The local cluster of `shardkv up` cannot be started or stopped.",
-    "Compacted": "The group has already deleted the log entries that a backup or the archiver needs.",
-    "CorruptLog": "The replica cannot start, because its Raft log is corrupt.",
-    "CorruptState": "A file of the replica's database or state is corrupt.",
-    "Damaged": "A file of the backup or archive is corrupt.",
-    "DeadlineExceeded": "The timeout passed, and the operation had no effect.",
-    "ForeignArchive": "The backup location holds the backups or the archive of another cluster.",
-    "LockLost": "A lock was lost while it was in use, so another holder may have done the same work.",
-    "LockTimeout": "Others held the lock for the whole `--wait`. `--conflict-exit-code` changes the status.",
-    "Missing": "A file of the backup or archive is missing.",
-    "PartlyDeleted": "The command deleted only a part of the range, so repeat it.",
-    "RunLost": "Another `restore` has taken over from this one.",
-    "ShardKVError": "An operation on keys failed for a reason without a kind of its own.",
-    "SourceLost": "The replica from which a backup or the archiver was reading is no longer available.",
-    "Stale": "A watch may be out of date, because the servers have not confirmed it recently.",
-    "StorageError": "The replica's disk or its contents cannot be used.",
-    "TransactionConflict": "The transaction had no effect, because something that it read has changed.",
-    "Unreadable": "The disk cannot read a part of a replica's file.",
-    "WrongKey": "The backup's encryption key was not given or is wrong, or the backup is not encrypted.",
+    "BadSecretFile": ([1], "A secret file is missing or invalid."),
+    "BadUser": ([1], "The user's name, role, prefixes or token are invalid."),
+    "BatchDenied": ([1], "All failed writes of a batch were denied to the caller."),
+    "BatchError": ([1], "Some writes of a batch were not applied, or have an unknown outcome."),
+    "BatchTooLarge": ([1], "All failed writes of a batch would have made their values too large."),
+    "BeingRestored": ([1], "The key's shard serves nothing until a restore has finished writing it."),
+    "BlockingIOError": ([1], RARE_FILE_ERROR),
+    "Bug": ([1], "The command met an unexpected error, which you should report with `SHARDKV_TRACEBACK=1`."),
+    "Busy": (
+        [1],
+        "Too many calls are outstanding, or the quota of the user or of the key's prefix is used up.",
+    ),
+    "CallLost": ([1], "A request for a replica's data or log got no reply."),
+    "CannotStart": (
+        [1],
+        "The server or node cannot start, for example because of its options, ports or directory.",
+    ),
+    "ChangesLost": ([1], "The servers no longer have all the changes that the command asked for."),
+    "ChecksumRequired": ([1], "The store has rejected an upload for its missing or unsuitable checksum."),
+    "ChildProcessError": ([1], RARE_FILE_ERROR),
+    "ClaimLost": ([1], "A queue's job no longer belongs to this worker."),
+    "ClerkClosed": ([1], "The command's client was closed while a call was in progress."),
+    "ClusterError": ([1], "The local cluster of `shardkv up` cannot be started or stopped."),
+    "ClusterReplaced": ([1], "Another cluster has taken the addresses of the clerk's, as after a restore."),
+    "Compacted": ([1], "The group has already deleted the log entries that a backup or the archiver needs."),
+    "Conflict": ([1], "`tx` did nothing, because a key did not have the expected value."),
+    "ConnectionAbortedError": ([1], RARE_FILE_ERROR),
+    "ConnectionRefusedError": ([1], RARE_FILE_ERROR),
+    "ConnectionResetError": ([1], RARE_FILE_ERROR),
+    "ControllerUnavailable": ([3], "No controller replied with a result in time."),
+    "CorruptEntry": (
+        [1],
+        "An entry failed its checksum just before it was written, so it has changed in this replica's memory.",
+    ),
+    "CorruptLog": ([1], "The replica cannot start, because its Raft log is corrupt."),
+    "CorruptState": ([1], "A file of the replica's database or state is corrupt."),
+    "CounterOverflow": ([1], "The increment or the counter's new value does not fit into 64 bits."),
+    "Damaged": ([1], "A file of the backup or archive is corrupt."),
+    "DataIsLost": ([1], "An admin has declared this group's data lost."),
+    "DeadlineExceeded": ([3], "The timeout passed, and the operation had no effect."),
+    "DecodeError": ([1], "A namespace's codec cannot read a stored value."),
+    "DifferentGroups": ([1], "The two shards cannot merge, because they are on different groups."),
+    "DirectoryInUse": ([1], "Another running process holds the data directory."),
+    "Disk": (
+        [1],
+        "The replica has stopped, because it cannot read or write a file. The message gives the cause.",
+    ),
+    "DuplicateGroup": ([1], "The group has already joined, or two groups claim the same keys."),
+    "FileExistsError": ([1], "A file or directory that the command must create exists already."),
+    "FileNotFoundError": ([1], "A file or directory does not exist."),
+    "ForeignArchive": ([1], "The backup location holds the backups or the archive of another cluster."),
+    "ForkedClerk": (
+        [1],
+        "A forked child used a lock or a job that its parent holds, or a transaction that its parent opened.",
+    ),
+    "IncompleteCut": ([1], "The archive lacks an entry that the requested time depends on."),
+    "InDoubt": ([1], "The controllers were recovered, and reject this change until the recovery is complete."),
+    "InSeveralGroups": (
+        [1],
+        "Nothing was applied, because only a single-group transaction can return the results of its writes.",
+    ),
+    "Interrupted": ([130], "Ctrl-C or another signal interrupted the command."),
+    "InterruptedError": ([1], RARE_FILE_ERROR),
+    "IsADirectoryError": ([1], "A path names a directory where the command needs a file."),
+    "KeyOutsideShard": ([1], "The key at which the shard should split is not inside that shard."),
+    "KeysBlocked": (
+        [3],
+        "A commit was not applied, because one of its keys stays locked, or has an unfinished write.",
+    ),
+    "KeyTooLarge": ([1], "The key is empty, or longer than the limit."),
+    "LastGroup": ([1], "The groups cannot leave, because no group would be left to serve the shards."),
+    "LeftOut": ([1], "`load` has finished, but it skipped some keys, or its source was incomplete."),
+    "LockLost": ([1], "A lock was lost while it was in use, so another holder may have done the same work."),
+    "LockTimeout": (
+        [1],
+        "Others held the lock for the whole `--wait`. `--conflict-exit-code` changes the status.",
+    ),
+    "MaybeCompacted": (
+        [1],
+        "The replicas that reply have compacted the requested entries, but another member may still have them.",
+    ),
+    "Memory": ([1], "The replica has stopped, because it ran out of memory."),
+    "MemoryError": ([1], "The command ran out of memory."),
+    "Missing": ([1], "A file of the backup or archive is missing."),
+    "Moving": ([1], "The shard was not split or merged, because it was still moving when the timeout ended."),
+    "NewerFormat": ([1], "A file has a format that this installation cannot read."),
+    "NoAdmin": ([1], "The change would leave the cluster without an admin who can log in."),
+    "NoCut": ([1], "No complete cut can be chosen now, but a later attempt may succeed."),
+    "NoNeighbour": (
+        [1],
+        "The shard has no right neighbour to merge with, or another one than the command names.",
+    ),
+    "NotADirectoryError": ([1], "A path names a file where the command needs a directory."),
+    "NotANumber": ([1], "The value is not a 64-bit decimal integer, so `incr` cannot add to it."),
+    "NotEnforced": (
+        [1],
+        "A permission was taken away, but old credentials may still work, so repeat the command.",
+    ),
+    "NoVerdict": ([3], "`verify` has found no violation, but could not check everything."),
+    "OSError": ([1], "A file or the output cannot be read or written, for example because the disk is full."),
+    "OtherIncarnation": ([1], "Another group with different data has the same group number."),
+    "OutcomeUnknown": ([3], "The write was sent, but no reply shows whether it was applied."),
+    "Outdated": ([1], "The map or the nodes changed while the command ran, so repeat it."),
+    "OutOfSpace": ([1], "The group's disks are nearly full."),
+    "Overloaded": ([1], "The group is too overloaded to serve the operation before its timeout."),
+    "PartlyDeleted": ([3], "The command deleted only a part of the range, so repeat it."),
+    "PartsTooLarge": ([1], "The servers cannot hold the transaction's parts."),
+    "PermissionDenied": ([1], "The login was rejected, or its role does not permit the operation."),
+    "PermissionError": ([1], "The operating system denied access to a file or directory."),
+    "Pinned": ([1], "An automatic change of the map was rejected, because the shard is pinned."),
+    "PlanFileError": ([1], "The plan's temporary file cannot be created, written or read."),
+    "ProcessLookupError": ([1], RARE_FILE_ERROR),
+    "Python": ([1], "A server was started under `python -O`, which it does not allow."),
+    "Refused": (
+        [1, 126, 127],
+        "The command failed for a reason that has no kind of its own. `lock` exits with 126 if it cannot run "
+        "its program, and with 127 if it cannot find it.",
+    ),
+    "RunLost": ([1], "Another `restore` has taken over from this one."),
+    "SessionExpired": (
+        [1, 3],
+        "A retry came so late that its outcome is unknown. The status is 1 for an admin change, and 3 for a "
+        "write.",
+    ),
+    "ShardKVError": ([1], "An operation on keys failed for a reason without a kind of its own."),
+    "SnapshotExpired": ([1], "The snapshot is closed, or no replica has it any more."),
+    "SourceLost": ([1], "The replica from which a backup or the archiver was reading is no longer available."),
+    "Stale": ([1], "A watch may be out of date, because the servers have not confirmed it recently."),
+    "StorageError": ([1], "The replica's disk or its contents cannot be used."),
+    "StoreFull": ([1], "The store has no space for an object, or its quota is used up."),
+    "TailBroken": ([1], "The group's log no longer continues the view, so the group needs a new one."),
+    "TimeoutError": ([1], RARE_FILE_ERROR),
+    "TooFewDescriptors": ([1], "The limit of file descriptors is too low for the process."),
+    "TooLarge": ([1], "The change of the map, or the list of revocations, would exceed its limit."),
+    "TooManyQuotas": ([1], "The cluster already has the maximum number of quotas for prefixes."),
+    "TooManyUsers": ([1], "The cluster already has the maximum number of users."),
+    "TransactionClosed": ([1], "The transaction or the batch has ended, and accepts no more calls."),
+    "TransactionConflict": ([1], "The transaction had no effect, because something that it read has changed."),
+    "TransactionMisused": ([1], "Calls of one transaction overlapped, or transactions were nested."),
+    "TransactionTooLarge": ([1], "The transaction has too many keys, shards or bytes."),
+    "Unavailable": ([3], "No server could be reached in time, so the operation was not sent."),
+    "Undecided": ([1], "The transaction cannot be resolved yet, so its keys stay locked."),
+    "UndoConflict": ([1], "`undo --strict` wrote nothing, because it would skip a key that has changed since."),
+    "UnicodeEncodeError": ([2], "An argument that must be text is not valid UTF-8."),
+    "UnknownGroup": ([1], "The map has no group with this number."),
+    "UnknownNode": ([1], "The host or id does not identify exactly one node of the cluster."),
+    "UnknownQuota": ([1], "The user or prefix has no quota."),
+    "UnknownShard": ([1], "The map has no shard with this number."),
+    "UnknownUser": ([1], "The cluster has no user with this name."),
+    "Unreachable": ([3], "A process or a majority of a group did not reply, or a wait did not end in time."),
+    "Unreadable": ([1], "The disk cannot read a part of a replica's file."),
+    "Unsafe": ([1], "The request was rejected, because it could lose data or make it unavailable."),
+    "Usage": ([2], "The command line is wrong."),
+    "UserExists": ([1], "The cluster already has a user with this name."),
+    "ValueTooLarge": ([1], "The value, or the result of an append, is larger than the limit."),
+    "WrongDirectory": ([1], "The data directory belongs to another replica, group, cluster or format version."),
+    "WrongKey": ([1], "The backup's encryption key was not given or is wrong, or the backup is not encrypted."),
+    "WrongMembers": (
+        [1],
+        "This replica and its leader were bootstrapped with different members, so quorums might not overlap.",
+    ),
 }
-
-
-def error_kinds() -> list[tuple[str, list[int], str]]:
-    """Return each kind with its exit statuses and its meaning, in alphabetical order."""
-    statuses, summaries = defaultdict[str, set[int]](set), dict[str, str]()
-    for kind, status, docstring in find_kinds():
-        statuses[kind].add(status)
-        summaries[kind] = summaries.get(kind) or re.split(r"(?<=\.) ", " ".join(docstring.split()))[0]
-    meanings = summaries | MEANINGS
-    if wrong := sorted(kind for kind, meaning in meanings.items() if not meaning or kind not in statuses):
-        raise ValueError(f"add these to MEANINGS in docs/reference/error_kinds.py, or remove them: {wrong}")
-    return [(kind, sorted(statuses[kind]), meanings[kind]) for kind in sorted(statuses, key=str.lower)]
-
-
-def find_kinds() -> Iterator[tuple[str, int, str]]:
-    """Yield a kind, an exit status and a docstring, which may be empty, for each origin of a kind."""
-    yield from ((kind, status, "") for status, kind in DEFAULT_KINDS.items())
-    yield from ((code.value, REJECTED, "") for code in RejectionCode)
-    yield from (("Refused", status, "") for status in (NOT_RUNNABLE, NOT_FOUND))
-    # Python chooses the subclass of an OSError by its errno.
-    samples: list[Exception] = [OSError(number, "", "file") for number in errno.errorcode]
-    samples += [MemoryError(), UnicodeEncodeError("utf-8", "", 0, 0, "")]
-    for error in samples:
-        if explained := explain_error(error):
-            yield type(error).__name__, explained[1], ""
-    top = Path(shardkv.__file__).parent
-    for found in pkgutil.walk_packages([str(top)], "shardkv."):
-        if found.name.startswith(("shardkv.celery", "shardkv.otel")):  # No command uses these packages.
-            continue
-        module = importlib.import_module(found.name)
-        for each in vars(module).values():
-            if isinstance(each, type) and issubclass(each, Exception) and each.__module__ == found.name:
-                yield from ((each.__name__, status, each.__doc__ or "") for status in statuses_of(each))
-        if module.__file__ is not None:
-            source = Path(module.__file__).read_text(encoding="utf-8")
-            name = found.name.removeprefix("shardkv.").replace(".", "/") + ".py"
-            yield from ((kind, status, "") for kind, status in literal_kinds(name, source))
-
-
-def statuses_of(cls: type[Exception]) -> list[int]:
-    """The exit statuses with which a command reports an error of this class by its name."""
-    if cls.__name__ in NEVER_NAMED:
-        return []
-    if issubclass(cls, SERVER_ERRORS):
-        return [REJECTED]
-    error = cls.__new__(cls, "text")  # The constructors have different parameters.
-    if isinstance(error, OSError):
-        error.errno = errno.EIO
-    return [explained[1]] if (explained := explain_error(error)) else []
-
-
-def literal_kinds(file: str, source: str) -> Iterator[tuple[str, int]]:
-    """Yield the kinds that a file spells out, each with an exit status."""
-    if not any(text in source for text in ('"message":', *(f"{name}(" for name in KIND_ARGUMENTS))):
-        return
-    nodes = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Assign | ast.Call | ast.Dict)]
-    variables = {name_of(node.targets[0]): node.value for node in nodes if isinstance(node, ast.Assign)}
-    for kind, status in map(kind_and_status, nodes):
-        kind = variables.get(kind.id, kind) if isinstance(kind, ast.Name) else kind
-        for choice in [kind.body, kind.orelse] if isinstance(kind, ast.IfExp) else filter(None, [kind]):
-            if isinstance(choice, ast.Constant):
-                yield choice.value, getattr(errors, ast.unparse(status), REJECTED) if status else REJECTED
-            elif ast.unparse(choice) not in COMPUTED_KINDS.get(file, ()):
-                computed = ast.unparse(choice)
-                raise ValueError(f"{file}: list the values of {computed} in docs/reference/error_kinds.py")
-
-
-def kind_and_status(node: ast.AST) -> tuple[ast.expr | None, ast.expr | None]:
-    """The expressions for both in a call of `KIND_ARGUMENTS`, or in an error document."""
-    if isinstance(node, ast.Call) and (name := name_of(node.func)) in KIND_ARGUMENTS:
-        given = dict(enumerate(node.args)) | {each.arg: each.value for each in node.keywords}
-        kind_at, status_at = KIND_ARGUMENTS[name]
-        return given.get(kind_at, given.get("kind")), given.get(status_at, given.get("status"))
-    if isinstance(node, ast.Dict):
-        given = {getattr(key, "value", None): value for key, value in zip(node.keys, node.values, strict=True)}
-        if "message" in given:
-            return given.get("kind"), given.get("status")
-    return None, None
-
-
-def name_of(node: ast.expr) -> str:
-    return getattr(node, "id", "") or getattr(node, "attr", "")

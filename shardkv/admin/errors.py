@@ -18,6 +18,25 @@ from shardkv.wire.util.os_errors import describe_os_error
 REJECTED, USAGE, UNREACHABLE, INTERRUPTED = 1, 2, 3, 130
 # The default error kind for each exit status. Scripts read it in JSON output.
 DEFAULT_KINDS = {REJECTED: "Refused", UNREACHABLE: "Unreachable"}
+# The kinds of Python's own errors. A subclass that is not listed has the kind of its parent.
+BUILTIN_KINDS: dict[type, str] = {
+    BlockingIOError: "BlockingIOError",
+    ChildProcessError: "ChildProcessError",
+    ConnectionAbortedError: "ConnectionAbortedError",
+    ConnectionRefusedError: "ConnectionRefusedError",
+    ConnectionResetError: "ConnectionResetError",
+    FileExistsError: "FileExistsError",
+    FileNotFoundError: "FileNotFoundError",
+    InterruptedError: "InterruptedError",
+    IsADirectoryError: "IsADirectoryError",
+    MemoryError: "MemoryError",
+    NotADirectoryError: "NotADirectoryError",
+    OSError: "OSError",
+    PermissionError: "PermissionError",
+    ProcessLookupError: "ProcessLookupError",
+    TimeoutError: "TimeoutError",
+    UnicodeEncodeError: "UnicodeEncodeError",
+}
 # These errors come from a full, read-only or failing disk, not from a bug.
 DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
 MAX_ARGUMENT_CHARACTERS = 200  # Error messages truncate an argument to this many characters.
@@ -49,7 +68,8 @@ def kind_of(error: Exception) -> str:
 
     if isinstance(error, PermissionDenied) and reason_of(error) is Reason.CERTIFICATE_REJECTED:
         return "Unavailable"
-    return getattr(error, "kind", "") or type(error).__name__
+    builtin = (BUILTIN_KINDS[parent] for parent in type(error).__mro__ if parent in BUILTIN_KINDS)
+    return getattr(error, "kind", "") or next(builtin, DEFAULT_KINDS[REJECTED])
 
 
 def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] | None:
@@ -116,7 +136,7 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
         case BackupError() | ClusterError():
             return with_upgrade_hint(str(error)), REJECTED
         case BadQuery() | ShardKVError() | BadCertificate() | BadSecretFile():
-            return with_upgrade_hint(f"{type(error).__name__}: {error}"), REJECTED
+            return with_upgrade_hint(f"{error.kind}: {error}"), REJECTED
         case BrokenPipeError():
             return None  # The reader of the output has exited, and click ends the command silently.
         case FileNotFoundError(filename=None) if _is_working_directory_deleted():

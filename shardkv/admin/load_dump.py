@@ -22,7 +22,7 @@ from math import inf
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
-from shardkv.admin.errors import INTERRUPTED, Failed, convert_errors, explain_error
+from shardkv.admin.errors import INTERRUPTED, Failed, convert_errors, explain_error, kind_of
 from shardkv.client import (
     BadRequest,
     Busy,
@@ -267,7 +267,7 @@ class BatchLoader:
         except ShardKVError as error:
             message, status = explain_error(error) or (str(error), 1)
             summary = self._describe_progress(is_denied=isinstance(error, PermissionDenied))
-            raise Failed(f"{message}; {summary}", status, type(error).__name__) from None
+            raise Failed(f"{message}; {summary}", status, kind_of(error)) from None
 
     def _send_all(self, clerk: ShardClerk, count: Callable[[int, bytes], None]) -> None:
         try:
@@ -434,7 +434,7 @@ def entries_to_dump(
     except (BadRequest, Busy, DeadlineExceeded, OutOfSpace) as error:
         message, status = explain_error(error) or (str(error), 1)
         advice = "With --no-snapshot, the dump scans the live keys, and may show part of a transaction"
-        raise Failed(f"the dump got no snapshot: {message}. {advice}", status, type(error).__name__) from None
+        raise Failed(f"the dump got no snapshot: {message}. {advice}", status, kind_of(error)) from None
     with snapshot:
         try:
             yield export_entries(snapshot)

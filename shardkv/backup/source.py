@@ -47,7 +47,7 @@ PAGE_RETRIES = 10  # The request for one page is retried this many times.
 KEEP_OPEN_SECONDS = 30.0  # This must be well below `server/state_views.py::ViewOptions.idle_seconds`.
 
 
-class SourceLost(BackupError):
+class SourceLost(BackupError, kind="SourceLost"):
     """The replica or its view is gone: start again with another replica."""
 
     def __init__(self, *args: object, lacks_leader: bool = False) -> None:
@@ -55,11 +55,11 @@ class SourceLost(BackupError):
         self.lacks_leader = lacks_leader  # The source runs, but no leader has confirmed its read barrier.
 
 
-class CallLost(SourceLost):
+class CallLost(SourceLost, kind="CallLost"):
     """A request or its reply was lost. The view may still exist."""
 
 
-class Compacted(BackupError):
+class Compacted(BackupError, kind="Compacted"):
     """The requested entries are compacted: the log begins after `base_index`."""
 
     def __init__(self, base_index: int, after: int) -> None:
@@ -67,7 +67,7 @@ class Compacted(BackupError):
         self.base_index = base_index
 
 
-class MaybeCompacted(Compacted):
+class MaybeCompacted(Compacted, kind="MaybeCompacted"):
     """The replicas that reply have compacted the requested entries, but another member may still have them."""
 
     def __init__(self, base_index: int, after: int, silent: Sequence[str]) -> None:

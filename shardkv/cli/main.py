@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from shardkv.admin.errors import INTERRUPTED, USAGE, Failed, explain_error
+from shardkv.admin.errors import INTERRUPTED, USAGE, Failed, explain_error, kind_of
 from shardkv.cli.command_table import COMMANDS, POSIX_COMMANDS, SECTIONS
 from shardkv.cli.common import TRACEBACK_VARIABLE, LazyGroup, report_failure, sanitize_error, wants_json
 from shardkv.cli.ignored_options import ARGUMENTS
@@ -167,7 +167,7 @@ class RootGroup(LazyGroup):
             explained = explain_error(error)
             text, status = explained or (text, 1)
             report_failure(
-                sanitize_error(text, arguments), status, type(error).__name__ if explained else "Bug", as_json
+                sanitize_error(text, arguments), status, kind_of(error) if explained else "Bug", as_json
             )
         sys.exit(status if isinstance(status, int) else 0)
 

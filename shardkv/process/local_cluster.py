@@ -36,6 +36,7 @@ from shardkv.raft.file_permissions import make_directory
 from shardkv.shardctrler.balance.modes import DRY_RUN
 from shardkv.wire.util.address import HTTP_PORT, split_address
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv.wire.util.files import replace_file
 from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import MachineLock, command_line, find_processes, open_files
@@ -64,11 +65,11 @@ class ProxyKind(NamedTuple):
 PROXIES = {REDIS_PROXY: ProxyKind("Redis", 6379, "/0"), HTTP_PROXY: ProxyKind("HTTP", HTTP_PORT, "")}
 
 
-class ClusterError(Exception):
+class ClusterError(ErrorWithKind, kind="ClusterError"):
     """The cluster cannot be started or stopped. The text says why in one line."""
 
 
-class Interrupted(ClusterError):
+class Interrupted(ClusterError, kind="Interrupted"):
     """A signal has interrupted the start of a cluster."""
 
 

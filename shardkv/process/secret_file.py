@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from shardkv.wire.security.secrets import Secrets, format_secret_line, parse_secret_file
+from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv.wire.util.files import replace_file
 from shardkv.wire.util.text import plural
 from shardkv.wire.util.text_files import UnreadableText, read_text
@@ -27,7 +28,7 @@ MAX_BYTES = 16 << 10
 MANIFEST, SECRET = "cluster.json", "secret"  # The files that `shardkv up` keeps in its directory.
 
 
-class BadSecretFile(Exception):
+class BadSecretFile(ErrorWithKind, kind="BadSecretFile"):
     """A secret file is missing or invalid. The text names the file and the problem."""
 
 

@@ -17,7 +17,7 @@ from shardkv.wire.kv.frames import DELETE
 from shardkv.wire.kv.transactions import Body
 
 
-class KeysBlocked(DeadlineExceeded):
+class KeysBlocked(DeadlineExceeded, kind="KeysBlocked"):
     """A commit was not applied, because one of its keys stays locked, or has an unfinished write."""
 
     def __init__(self, keys: Collection[bytes]) -> None:

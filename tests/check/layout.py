@@ -177,6 +177,7 @@ PURE = {
     "wire/util/address.py",
     "wire/util/backoff.py",
     "wire/util/bounded_json.py",
+    "wire/util/error_kind.py",
     "wire/util/immutable.py",
     "wire/calls.py",
     "wire/kv/entries.py",

@@ -1,29 +1,83 @@
 """The command reference lists every `kind` that a command's JSON error can have, with its exit status."""
 
+import ast
 import errno
+import gzip
+import importlib
 import json
-import re
+import pkgutil
 
 import pytest
 from click.testing import CliRunner
 
-from docs.reference import error_kinds
-from shardkv.backup.manifest import BackupError, Damaged
+import shardkv
+from docs.reference.error_kinds import ERROR_KINDS
+from shardkv.admin.errors import BUILTIN_KINDS, DEFAULT_KINDS, REJECTED, explain_error, kind_of
+from shardkv.backup.manifest import Damaged
 from shardkv.cli.main import main
 from shardkv.client.errors import Overloaded, SessionExpired
+from shardkv.raft.disk import Unreadable
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.shardctrler.rejections import RejectionCode
+from shardkv.wire.util.error_kind import ErrorWithKind
 from tests.check.sources import ROOT
 
+# The functions that take a kind, each with its position.
+KIND_ARGUMENTS = {"Failed": 2, "report_failure": 2, "CannotServe": 0}
 
-def listed():
-    section = (ROOT / "docs/command-reference.md").read_text().split("## Error kinds\n")[1].split("\n## ")[0]
-    rows = re.findall(r"(?m)^\| `(\w+)` \| (.+?) \|", section)
-    return {kind: [int(status) for status in re.findall(r"\d+", statuses)] for kind, statuses in rows}
+
+def classes_with_kinds():
+    for found in pkgutil.walk_packages(shardkv.__path__, "shardkv."):
+        if not found.name.startswith(("shardkv.celery", "shardkv.otel")):  # No command uses these packages.
+            for each in vars(importlib.import_module(found.name)).values():
+                if isinstance(each, type) and issubclass(each, ErrorWithKind) and "kind" in vars(each):
+                    yield each
+
+
+def literal_kinds(source):
+    """Yield the kinds that a file spells out in a call of `KIND_ARGUMENTS`, or in an error document."""
+    nodes = list(ast.walk(ast.parse(source)))
+    variables = {ast.unparse(node.targets[0]): node.value for node in nodes if isinstance(node, ast.Assign)}
+    for node in nodes:
+        kind = None
+        if isinstance(node, ast.Call) and (name := ast.unparse(node.func).split(".")[-1]) in KIND_ARGUMENTS:
+            given = dict(enumerate(node.args)) | {each.arg: each.value for each in node.keywords}
+            kind = given.get(KIND_ARGUMENTS[name], given.get("kind"))
+        elif isinstance(node, ast.Dict):
+            given = dict(zip((getattr(key, "value", None) for key in node.keys), node.values, strict=True))
+            kind = given.get("kind") if "message" in given else None
+        kind = variables.get(kind.id) if isinstance(kind, ast.Name) else kind
+        assert kind is None or "__name__" not in ast.unparse(kind), "a kind must not be the name of a class"
+        choices = [kind.body, kind.orelse] if isinstance(kind, ast.IfExp) else [kind]
+        yield from (choice.value for choice in choices if isinstance(choice, ast.Constant))
 
 
 @pytest.mark.costly
-def test_the_reference_lists_every_kind_in_the_code():
-    assert listed() == {kind: statuses for kind, statuses, _ in error_kinds.error_kinds()}
+def test_the_table_has_exactly_the_kinds_in_the_code():
+    named = {*DEFAULT_KINDS.values(), *BUILTIN_KINDS.values(), *RejectionCode}
+    for cls in set(classes_with_kinds()):
+        named.add(cls.kind)
+        error = cls.__new__(cls, "text")  # The constructors have different parameters.
+        _, status = explain_error(error) or ("", REJECTED)  # `serve` and `node` report the others.
+        assert status in ERROR_KINDS[cls.kind][0], cls
+    for source in (path.read_text() for path in (ROOT / "shardkv").rglob("*.py")):
+        if any(text in source for text in ('"message":', *(f"{name}(" for name in KIND_ARGUMENTS))):
+            named.update(literal_kinds(source))
+    assert named == set(ERROR_KINDS)
+    assert list(ERROR_KINDS) == sorted(ERROR_KINDS, key=str.lower)
+
+
+def test_a_kind_does_not_depend_on_the_name_of_its_class():
+    class Renamed(Damaged, kind="Missing"):
+        pass
+
+    class Internal(Renamed):
+        pass
+
+    assert [kind_of(cls("text")) for cls in (Damaged, Renamed, Internal)] == ["Damaged", "Missing", "Missing"]
+    unreadable = Unreadable(OSError(errno.EIO, "text"), "file", 0)
+    errors = OSError(errno.ENOENT, "absent"), gzip.BadGzipFile(), unreadable
+    assert list(map(kind_of, errors)) == ["FileNotFoundError", "OSError", "Unreadable"]
 
 
 @pytest.mark.parametrize(
@@ -51,22 +105,4 @@ def test_a_command_prints_a_listed_kind_and_status(monkeypatch, error):
     monkeypatch.setattr("shardkv.cli.commands.history.with_session", fail)
     result = CliRunner().invoke(main, ["admin", "retain", "-o", "json"])
     printed = json.loads(result.stdout)["error"]
-    assert printed["status"] == result.exit_code and result.exit_code in listed()[printed["kind"]]
-
-
-def test_new_origins_of_kinds_are_found():
-    source = "Failed('text', kind='A'); Failed('text', UNREACHABLE, 'B'); errors.CannotServe('C', 'text')"
-    assert list(error_kinds.literal_kinds("new.py", source)) == [("A", 1), ("B", 3), ("C", 1)]
-    source = """kind = 'D' if x else 'E'; error = {"kind": kind, "message": text, "status": USAGE}"""
-    assert list(error_kinds.literal_kinds("new.py", source)) == [("D", 2), ("E", 2)]
-    with pytest.raises(ValueError, match=r"new\.py: list the values of name"):
-        list(error_kinds.literal_kinds("new.py", "Failed('text', kind=name)"))
-    assert error_kinds.statuses_of(type("New", (BackupError,), {})) == [1]
-
-
-@pytest.mark.parametrize(("found", "meanings"), [([("Odd", 1, "")], {}), ([], {"Odd": "It was removed."})])
-def test_every_kind_needs_a_meaning_and_every_meaning_a_kind(monkeypatch, found, meanings):
-    monkeypatch.setattr(error_kinds, "find_kinds", lambda: found)
-    monkeypatch.setattr(error_kinds, "MEANINGS", meanings)
-    with pytest.raises(ValueError, match="Odd"):
-        error_kinds.error_kinds()
+    assert printed["status"] == result.exit_code and result.exit_code in ERROR_KINDS[printed["kind"]][0]

@@ -39,6 +39,7 @@ from shardkv.wire.security.client_contexts import RefreshingContexts
 from shardkv.wire.security.rejected_certificates import PresentedCertificate
 from shardkv.wire.security.tls import REVOKED
 from shardkv.wire.status import Connections
+from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv.wire.util.limits import TokenBucket
 from shardkv.wire.util.ready_probe import is_same_machine
 from shardkv.wire.util.tasks import cancel
@@ -223,7 +224,7 @@ OPTIONS = AcceptorOptions()
 GRPC_DESCRIPTORS = 3
 
 
-class TooFewDescriptors(Exception):
+class TooFewDescriptors(ErrorWithKind, kind="TooFewDescriptors"):
     """The limit of file descriptors is too low for the process. The message says how many it needs."""
 
 

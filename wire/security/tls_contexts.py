@@ -20,6 +20,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, runtime_checkable
 
+from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv.wire.util.text_files import marked_encoding, read_text
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ def certificate_hash(encoded: bytes) -> bytes:
     return hashlib.sha256(encoded).digest()
 
 
-class BadCertificate(Exception):
+class BadCertificate(ErrorWithKind, kind="BadCertificate"):
     """A TLS file is missing or corrupt, or the files do not belong together. The message names them."""
 
 

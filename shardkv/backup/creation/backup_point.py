@@ -31,7 +31,7 @@ from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire.calls import Dialer
 
 
-class NoCut(BackupError):
+class NoCut(BackupError, kind="NoCut"):
     """No complete cut can be chosen now, but a later attempt may succeed. `gid` is the cause, if a group is."""
 
     def __init__(self, reason: str, gid: Gid = NO_GROUP) -> None:

@@ -39,7 +39,7 @@ LOG_CHUNK_BYTES = 1 << 20  # A chunk of log entries ends once their data reaches
 StoreChunk = Callable[[bytes], Awaitable[str]]
 
 
-class TailBroken(BackupError):
+class TailBroken(BackupError, kind="TailBroken"):
     """The group's log no longer continues the view, so the group needs a new one."""
 
 

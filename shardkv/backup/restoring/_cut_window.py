@@ -37,7 +37,7 @@ EntryId = tuple[ArchivedGroup, Index]
 Transaction = tuple[bytes, ParticipantList]  # A session and a participant list.
 
 
-class IncompleteCut(BackupError):
+class IncompleteCut(BackupError, kind="IncompleteCut"):
     """The archive lacks an entry that the requested time depends on. The time `earlier_ms` does not need it."""
 
     def __init__(self, at_ms: int, earlier_ms: int) -> None:

@@ -97,7 +97,7 @@ ADD_SPACE = "Add machines or enlarge the disks, and repeat the command"
 LAYOUT_RUN_NAME = "laying out the shards"  # A run with this name writes no data (`_layout.py`).
 
 
-class RunLost(BackupError):
+class RunLost(BackupError, kind="RunLost"):
     """Another run has taken over the restore locks of this one."""
 
 

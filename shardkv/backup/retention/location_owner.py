@@ -16,7 +16,7 @@ from shardkv.backup.stores.clusters import GroupIdentity, groups_of
 from shardkv.backup.stores.store import Store
 
 
-class ForeignArchive(BackupError):
+class ForeignArchive(BackupError, kind="ForeignArchive"):
     """The store has the backups or the archive of another cluster."""
 
     def __init__(self, store: Store, what: str, incarnations: Set[GroupIdentity]) -> None:

@@ -178,7 +178,7 @@ OVERHEAD_BYTES = HEADER_BYTES + NONCE_BYTES + TAG_BYTES  # Encryption adds this 
 MISSING_PACKAGE = "encrypted backups need the package cryptography"
 
 
-class WrongKey(BackupError):
+class WrongKey(BackupError, kind="WrongKey"):
     """The objects are encrypted with another key, are not encrypted, or need a key that was not given."""
 
 

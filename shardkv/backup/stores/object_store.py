@@ -58,7 +58,7 @@ RETRY_REQUESTED = re.compile(
 CHECKSUM_REQUIRED = re.compile(r"status code: 400\b.*<Error\b.*(Content-?MD5|checksum)", re.I | re.S)
 
 
-class ChecksumRequired(BackupError):
+class ChecksumRequired(BackupError, kind="ChecksumRequired"):
     """The store has rejected an upload for its missing or unsuitable checksum."""
 
 

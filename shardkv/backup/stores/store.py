@@ -86,7 +86,7 @@ BLOCK_HEADER = struct.Struct("<?HH")  # Whether an uncompressed block is the las
 MAX_BLOCK_BYTES = 0xFFFF
 
 
-class StoreFull(BackupError):
+class StoreFull(BackupError, kind="StoreFull"):
     """The store has no space for an object, or its quota is used up."""
 
 

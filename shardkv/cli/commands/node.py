@@ -208,10 +208,8 @@ def node(install: bool, output: str, **given: Any) -> None:
         else:
             configure(given["log_format"], given["log_level"], options.data / LOG_FILE)
             asyncio.run(supervise(options, on_ready))
-    except CannotStart as error:
-        raise Failed(str(error), kind=CannotStart.__name__) from None
-    except (StorageError, TooFewDescriptors) as error:
-        raise Failed(str(error), kind=type(error).__name__) from None
+    except (CannotStart, StorageError, TooFewDescriptors) as error:
+        raise Failed(str(error), kind=error.kind) from None
 
 
 def _settings(given: Mapping[str, Any]) -> dict[str, object]:

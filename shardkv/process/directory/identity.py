@@ -39,6 +39,7 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv.wire.util.os_errors import BAD_PATH_ERRNOS, describe_os_error
 
 log = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ LOST_DISK_ADVICE = (
 RENUMBERING_ADVICE = 'If the whole cluster was renumbered, see "All addresses have changed" in docs/failures.md'
 
 
-class CannotStart(Exception):
+class CannotStart(ErrorWithKind, kind="CannotStart"):
     """The process cannot start. The text says why in one line."""
 
 

@@ -301,9 +301,9 @@ def run(options: ProcessOptions) -> None:
             f"{error.finding}. The planner replaces this replica if its group has a majority. If the group has "
             "no other replica, run `shardkv recover` on this one"
         )
-        raise CannotServe(type(error).__name__, under_node if options.founding else str(error)) from None
+        raise CannotServe(error.kind, under_node if options.founding else str(error)) from None
     except (CannotStart, TooFewDescriptors, StorageError, BadCertificate, BadSecretFile) as error:
-        raise CannotServe(type(error).__name__, str(error)) from None
+        raise CannotServe(error.kind, str(error)) from None
     except StateCorrupted as error:
         _restart_for_repair(options, error)
     except MemoryError:
