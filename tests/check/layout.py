@@ -43,6 +43,7 @@ LAYERS: dict[str, set[str]] = {
     "interchange": set(),
     "backup": {"storage", "state", "observe"},
     "admin": {"storage", "state", "server", "observe", "process", "node", "interchange", "backup"},
+    "testing": {"process", "admin"},
     "cli": {
         "storage",
         "state",
@@ -83,7 +84,6 @@ OUTSIDE_LAYERS = {
     "shardkv/__main__.py",
     "shardkv/frames.py",
     "shardkv/kombu_plugin.py",
-    "shardkv/testing.py",
 }
 # These parts of `shardkv` are clients themselves.
 CLIENTS = (
@@ -98,6 +98,7 @@ CLIENTS = (
     "shardkv/otel/",
     "shardkv/proxy/",
     "shardkv/resp/",
+    "shardkv/testing/",
     *sorted(OUTSIDE_LAYERS),
     "bench/",
 )
@@ -261,7 +262,7 @@ ALLOWED_IMPORTERS = {
     "pydantic": ("client/namespace/typed_json.py",),
     "pydantic_core": ("client/namespace/type_schema.py",),
     "pymongo": ("bench/vs_sharded/mongodb.py",),
-    "pytest": ("shardkv/testing.py",),
+    "pytest": ("shardkv/testing/plugin.py",),
     "redis": ("shardkv/interchange/from_redis.py", "bench/vs_sharded/valkey.py", "bench/wide/via_redis.py"),
     "rich": ("shardkv/cli/",),
     "rocksdict": ("shardkv/storage/", "bench/acceptance.py"),
@@ -293,7 +294,7 @@ MAY_NAME_CLASSES = (
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),
 )
 MAY_SLEEP = (
-    "shardkv/testing.py",
+    "shardkv/testing/cluster.py",
     "shardkv/admin/",
     "bench/",
     "client/_sync/transactions.py",

@@ -95,7 +95,7 @@ PLANTED = [
     ("shardkv/celery/store.py", "from celery.worker import state", "celery_internals_stay_in_one_file"),
     ("shardkv/celery/store.py", "consumer.on_task_request = print", "celery_internals_stay_in_one_file"),
     ("shardkv/celery/store.py", "result._maybe_set_cache(meta)", "private_names_stay_in_their_file"),
-    ("shardkv/testing.py", "from shardkv.celery import Backend", "celery_stays_apart"),
+    ("shardkv/testing/cluster.py", "from shardkv.celery import Backend", "celery_stays_apart"),
     ("shardkv/cli/commands/archive.py", "from shardkv.cli.commands.backup import key", "commands_stay_apart"),
     (
         "shardkv/cli/commands/up.py",

@@ -116,7 +116,8 @@ TESTS_WITH_THE_BARE_CLIENT = """
 import sys
 
 def test_the_plugin_has_imported_nothing_else():
-    assert {name for name in sys.modules if name.startswith("shardkv")} == {"shardkv", "shardkv.testing"}
+    own = {"shardkv", "shardkv.testing", "shardkv.testing.cluster", "shardkv.testing.plugin"}
+    assert {name for name in sys.modules if name.startswith("shardkv")} == own
 
 def test_with_a_fixture(shardkv_clerk):
     pass

@@ -215,11 +215,7 @@ def test_the_api_reference_has_every_public_name() -> None:
         r"^\| `([A-Z]{2,})` ", page, re.MULTILINE
     )
     public = {name for name in shardkv.__all__ if not name.startswith("_")}
-    fixtures = {
-        name
-        for name, value in vars(shardkv.testing).items()
-        if isinstance(value, type) and value.__module__ == "shardkv.testing" and not name.startswith("_")
-    }
+    fixtures = {name for name in shardkv.testing.__all__ if isinstance(getattr(shardkv.testing, name), type)}
     assert sorted(described) == sorted(public | fixtures | {"Cluster", "Process", "ShardKVInstrumentor"})
 
 
