@@ -26,7 +26,7 @@ from bench.command import ROOT, Command, positive, some_of
 from bench.hostile_side import KINDS, PLAIN_KINDS, RAMP_SECONDS, TLS_KINDS, anonymous_hello
 from bench.live import SHARDKV, LiveCluster, attempt
 from shardkv.client import AsyncShardClerk, Login, Tls
-from shardkv.process.local_cluster import Process
+from shardkv.local.processes import Process
 from shardkv.raft.protocol.messages import Envelope, RequestVote
 from shardkv.raft.transport import encode_batch
 from shardkv.wire.rpc.dialer import Connection

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from shardkv.client import ShardClerk, ShardKVError
 from shardkv.load.workload import DEFAULT_RUN_NAME
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV, ClusterFailed, ThrowawayCluster
 
 __all__ = ["REST_SECONDS", "SHARDKV", "Appenders", "LiveCluster", "attempt", "free_port_base", "in_background"]

@@ -36,7 +36,7 @@ from bench.cpu import cpu_seconds
 from bench.live import KEEP_KEYS, LiveCluster, free_port_base
 from shardkv.client import AsyncShardClerk, Change, ShardClerk
 from shardkv.load.workload import bench_key
-from shardkv.process.local_cluster import Process
+from shardkv.local.processes import Process
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind

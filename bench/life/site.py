@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from bench.live import SHARDKV, free_port_base
-from shardkv.process.local_cluster import Cluster, ClusterError, Process
+from shardkv.local.cluster import Cluster
+from shardkv.local.errors import ClusterError
+from shardkv.local.processes import Process
 from shardkv.process.secret_file import MANIFEST
 
 POLL_SECONDS = 0.05

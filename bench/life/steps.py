@@ -12,7 +12,7 @@ from bench.life.data import END, START, Dataset, Digest
 from bench.life.meter import CALL_TIMEOUT_SECONDS, disk_bytes
 from bench.life.site import Site
 from shardkv.client import AsyncShardClerk
-from shardkv.process.local_cluster import ClusterError
+from shardkv.local.errors import ClusterError
 
 EMPTY_BYTES = 250_000_000  # An empty cluster may keep this much, most of it in Raft logs.
 FREEING_SECONDS = 600.0

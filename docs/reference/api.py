@@ -16,7 +16,8 @@ from types import ModuleType
 import shardkv
 from shardkv import otel, testing
 from shardkv.client.namespace import codecs
-from shardkv.process import local_cluster
+from shardkv.local.cluster import Cluster
+from shardkv.local.processes import Process
 from shardkv.wire.util.error_kind import ErrorWithKind
 
 from .markdown import WIDTH, fenced, inline, link, prose, table
@@ -268,5 +269,5 @@ def api_page() -> Iterator[str]:
     yield from prose(ast.get_docstring(parse(testing)[0]) or "", "python")
     yield from describe_class(testing.ThrowawayCluster)
     yield from describe_class(testing.ClusterFailed)
-    yield from describe_class(local_cluster.Cluster)
-    yield from describe_class(local_cluster.Process)
+    yield from describe_class(Cluster)
+    yield from describe_class(Process)

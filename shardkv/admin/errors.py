@@ -91,7 +91,7 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
         Unavailable,
         reason_of,
     )
-    from shardkv.process.local_cluster import ClusterError, Interrupted
+    from shardkv.local.errors import ClusterError, Interrupted
     from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
     from shardkv.wire.calls import Reason
 

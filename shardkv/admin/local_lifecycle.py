@@ -25,18 +25,21 @@ from shardkv.admin.startup import (
     wait_ready,
 )
 from shardkv.client import ShardClerk, ShardKVError
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.diagnosis import problems
-from shardkv.process.local_cluster import PROXIES, Cluster, ClusterError, Interrupted, Process, sync_members
-from shardkv.process.lost_disks import awaiting_replacement, lost_replicas, repair_advice
-from shardkv.process.secret_file import BadSecretFile
-from shardkv.process.supervision import (
+from shardkv.local.adoption import sync_members
+from shardkv.local.cluster import Cluster
+from shardkv.local.errors import ClusterError, Interrupted
+from shardkv.local.lost_disks import awaiting_replacement, lost_replicas, repair_advice
+from shardkv.local.processes import PROXIES, Process
+from shardkv.local.supervision import (
     ExitMonitor,
     describe_exits,
     is_stopped_by_command,
     stop_started,
     wait_listening,
 )
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.process.secret_file import BadSecretFile
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS

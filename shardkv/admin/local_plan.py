@@ -16,10 +16,13 @@ from typing import Literal
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.startup import check_versions
+from shardkv.local.adoption import find_restarted
+from shardkv.local.cluster import Cluster
+from shardkv.local.processes import Process
+from shardkv.local.search import find_serve_processes
+from shardkv.local.supervision import PlanOptions, extend_plan
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.local_cluster import Cluster, Process, find_restarted, find_serve_processes
 from shardkv.process.secret_file import MANIFEST
-from shardkv.process.supervision import PlanOptions, extend_plan
 from shardkv.wire.security.auth import node_names_in
 from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.address import split_address

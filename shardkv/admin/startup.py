@@ -13,6 +13,11 @@ from pathlib import Path
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.client import ShardClerk
+from shardkv.local.cluster import Cluster
+from shardkv.local.errors import Interrupted
+from shardkv.local.lost_disks import has_lost_quorum, lost_groups, lost_replicas
+from shardkv.local.processes import Process
+from shardkv.local.supervision import describe_exits
 from shardkv.observe.collecting.overview import Overview, fetch_controller_statuses, wait_until_served
 from shardkv.observe.diagnosing.departed import find_departed, unarchived_groups
 from shardkv.observe.diagnosing.diagnosis import problems, restore_problems
@@ -22,13 +27,6 @@ from shardkv.observe.symptoms.replica_problems import map_problems, no_leader_pr
 from shardkv.observe.symptoms.slow_parts import SLOW_KINDS
 from shardkv.process.directory.identity import Identity, UnsupportedFormat
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.local_cluster import (
-    Cluster,
-    Interrupted,
-    Process,
-)
-from shardkv.process.lost_disks import has_lost_quorum, lost_groups, lost_replicas
-from shardkv.process.supervision import describe_exits
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode

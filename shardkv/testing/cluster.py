@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from shardkv.admin._sync_api import ShardAdmin
     from shardkv.admin.api import AsyncShardAdmin
     from shardkv.client import AsyncShardClerk, Operator, ShardClerk
-    from shardkv.process.local_cluster import Cluster, Process
-    from shardkv.process.watchdog import Watchdog
+    from shardkv.local.cluster import Cluster
+    from shardkv.local.processes import Process
+    from shardkv.local.watchdog import Watchdog
 
 SHARDKV = [sys.executable, "-P", "-m", "shardkv.cli.main"]
 # The timeout of a command. It exceeds the 600 s after which --wait gives up without progress.
@@ -72,7 +73,7 @@ class ThrowawayCluster:
                 from shardkv.wire.util.extras import install_advice
 
                 raise ClusterFailed(f"a test cluster needs the package {package}: {install_advice('server')}")
-        from shardkv.process.local_cluster import Cluster
+        from shardkv.local.cluster import Cluster
 
         self._load = Cluster.load
         self.directory = self._temporary = Path(tempfile.mkdtemp(prefix="shardkv-"))
@@ -167,7 +168,7 @@ class ThrowawayCluster:
 
         Raises ClusterFailed if the command fails and `check` is true.
         """
-        from shardkv.process.watchdog import MARKER, Watchdog
+        from shardkv.local.watchdog import MARKER, Watchdog
 
         environment = os.environ | ({} if arguments[0] == "up" else self.environment)
         if arguments[0] == "up" and self._watchdog is None and not self._exists():

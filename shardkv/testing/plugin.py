@@ -103,7 +103,7 @@ class _TestIsolation:
 
     def _prepare(self, live: _LiveCluster, has_clerk: bool) -> None:
         """Export the cluster, and delete its keys unless that needs certificates or a group is down."""
-        from shardkv.process.local_cluster import PROXIES
+        from shardkv.local.processes import PROXIES
 
         self._export(live, has_clerk)
         if not live.is_isolated or (self._shared_fixtures and not has_clerk):
@@ -185,7 +185,7 @@ def _controllers_of(cluster: object) -> list[str]:
         if isinstance(controllers, str):
             return controllers.split(",")
         return list(controllers) if isinstance(controllers, list | tuple) else []
-    from shardkv.process.local_cluster import ClusterError
+    from shardkv.local.errors import ClusterError
 
     try:
         return list(cluster.controllers)

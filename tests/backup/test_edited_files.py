@@ -16,7 +16,7 @@ from shardkv.cli.main import main
 from shardkv.cli.options import find_controllers, read_token
 from shardkv.client._sync import driver
 from shardkv.client.endpoint import from_environment, from_url
-from shardkv.process.local_cluster import Cluster
+from shardkv.local.cluster import Cluster
 from shardkv.process.secret_file import read_secrets, write_secrets
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 from tests.check.sources import ROOT

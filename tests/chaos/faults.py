@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from shardkv.process.local_cluster import Process
+from shardkv.local.processes import Process
 from shardkv.raft.integrity.corruption import SUSPECT_DISK_EVENTS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable

@@ -17,10 +17,11 @@ from random import Random
 from typing import ParamSpec, TypeVar
 
 from bench.live import free_port_base
+from shardkv.local.cluster import Cluster
+from shardkv.local.processes import HTTP_PROXY, Process
 from shardkv.observe.collecting.consistency_check import CheckNotStarted, check_controllers, check_group
 from shardkv.observe.collecting.overview import Overview, fetch_overview
 from shardkv.observe.diagnosing.diagnosis import problems, unserved_reasons
-from shardkv.process.local_cluster import HTTP_PROXY, Cluster, Process
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.rpc.dialer import TcpDialer

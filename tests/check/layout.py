@@ -32,6 +32,7 @@ LAYERS: dict[str, set[str]] = {
     "web": {"observe"},
     "gateway": {"state", "server", "access"},
     "process": {"storage", "state", "server", "access", "observe", "web", "gateway"},
+    "local": {"observe", "process"},
     "node": {"access", "observe", "process"},
     "proxy": {"access", "observe"},
     "resp": {"proxy"},
@@ -42,14 +43,15 @@ LAYERS: dict[str, set[str]] = {
     "_verify": set(),
     "interchange": set(),
     "backup": {"storage", "state", "observe"},
-    "admin": {"storage", "state", "server", "observe", "process", "node", "interchange", "backup"},
-    "testing": {"process", "admin"},
+    "admin": {"storage", "state", "server", "observe", "process", "local", "node", "interchange", "backup"},
+    "testing": {"process", "local", "admin"},
     "cli": {
         "storage",
         "state",
         "server",
         "observe",
         "process",
+        "local",
         "node",
         "proxy",
         "resp",
@@ -290,6 +292,7 @@ MAY_NAME_CLASSES = (
     *("client/namespace/codecs.py", "client/namespace/translation.py", "client/namespace/typed_json.py"),
     *("client/clerk.py", "client/_sync/clerk.py", "client/endpoint.py"),
     *("client/errors.py", "client/requests.py"),
+    "shardkv/local/",
     "shardkv/otel/",  # A span names the class of its error.
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),
 )
@@ -302,6 +305,7 @@ MAY_SLEEP = (
     "shardkv/cli/",
     "shardkv/load/",
     "shardkv/observe/exporting/log_output.py",  # It sleeps in a thread of its own.
+    "shardkv/local/",
     "shardkv/process/",
     "shardkv/storage/tables.py",
 )

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from textwrap import dedent
 
-from shardkv.process.local_cluster import Cluster, free_port_base
+from shardkv.local.cluster import Cluster
+from shardkv.local.ports import free_port_base
 from shardkv.wire.util.address import HTTP_PORT
 from tests.check.sources import ROOT
 from tests.harness import nursery

@@ -11,15 +11,11 @@ from typing import Any
 
 import pytest
 
-from shardkv.process import local_cluster
-from shardkv.process.local_cluster import (
-    Cluster,
-    find_restarted,
-    find_serve_processes,
-    proxy_urls,
-    sync_members,
-)
+from shardkv.local.adoption import find_restarted, proxy_urls, sync_members
+from shardkv.local.cluster import Cluster
+from shardkv.local.processes import children
 from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.util.platform import find_processes
 from tests.observe.statuses import overview_of
 
 
@@ -44,7 +40,8 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     a_process(tmp_path / "proc", 73, tmp_path, "get", "k")
     (tmp_path / "proc" / "self").mkdir()
     monkeypatch.setattr(
-        local_cluster, "find_serve_processes", lambda pids=None: find_serve_processes(pids, tmp_path / "proc")
+        "shardkv.local.search.find_processes",
+        lambda word, pids, _: find_processes(word, pids, tmp_path / "proc"),
     )
     made = Cluster(tmp_path)
     made.plan(1, 1, 3, 7400)
@@ -185,7 +182,7 @@ def test_a_process_is_stopped_although_an_earlier_child_had_its_pid(cluster, mon
     command = [sys.executable, "-S", "-c", "print(flush=True); input()"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as later:
         later.stdout.readline()
-        monkeypatch.setitem(local_cluster._children, later.pid, earlier)
+        monkeypatch.setitem(children, later.pid, earlier)
         process = cluster.processes[0]
         process.pid, process.started_as = later.pid, command
         assert cluster.stop([process]) == 1

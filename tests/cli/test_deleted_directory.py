@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from shardkv.admin.errors import explain_error
 from shardkv.cli.main import main
-from shardkv.process.local_cluster import Cluster
+from shardkv.local.cluster import Cluster
 from tests.cli.commands import forget
 
 

@@ -14,8 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.cli.main import main
-from shardkv.process.local_cluster import Cluster, Process, check_free, free_port_base
-from shardkv.process.supervision import ExitMonitor
+from shardkv.local.cluster import Cluster
+from shardkv.local.ports import check_free, free_port_base
+from shardkv.local.processes import Process
+from shardkv.local.supervision import ExitMonitor
 
 # When it is killed, its memory is released first, which takes a while, and its port last.
 LARGE = """

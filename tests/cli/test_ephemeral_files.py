@@ -8,9 +8,10 @@ from click.testing import CliRunner
 
 from shardkv.admin.local_lifecycle import Lifecycle
 from shardkv.cli.main import main
+from shardkv.local.cluster import Cluster
+from shardkv.local.ports import free_port_base
+from shardkv.local.supervision import ExitMonitor, delete_if_ephemeral
 from shardkv.process.directory.identity import Identity
-from shardkv.process.local_cluster import Cluster, free_port_base
-from shardkv.process.supervision import ExitMonitor, delete_if_ephemeral
 from tests.cli.commands import forget
 
 NOTICE = "began with --ephemeral"

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from shardkv.process.local_cluster import check_free, free_port_base
+from shardkv.local.ports import check_free, free_port_base
 
 
 def test_a_later_search_skips_ports_that_are_not_bound_yet() -> None:

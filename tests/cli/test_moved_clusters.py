@@ -16,8 +16,11 @@ from click.testing import CliRunner
 
 from shardkv.cli import options
 from shardkv.cli.main import main
+from shardkv.local.cluster import Cluster
+from shardkv.local.ports import free_port_base
+from shardkv.local.processes import Process
+from shardkv.local.search import ServeProcess
 from shardkv.process.child import portable_environment
-from shardkv.process.local_cluster import Cluster, Process, ServeProcess, free_port_base
 from shardkv.testing import SHARDKV
 from shardkv.wire.util.platform import command_line
 from tests.check.sources import ROOT
@@ -128,7 +131,7 @@ def test_a_server_in_a_container_does_not_hold_our_address(tmp_path, monkeypatch
         controller.address = f"127.0.0.1:{port.getsockname()[1]}"
         arguments = ("serve", "--id", "1", "--peers", controller.address, "--data", "controller-0")
         server = ServeProcess(os.getpid(), arguments, str(tmp_path / "only in the container"))
-        monkeypatch.setattr("shardkv.process.local_cluster.find_serve_processes", lambda pids: [server])
+        monkeypatch.setattr("shardkv.local.cluster.find_serve_processes", lambda pids: [server])
         assert cluster.find_foreign_server([controller]) is None
         port.listen()
         assert cluster.find_foreign_server([controller]) == server
@@ -177,7 +180,7 @@ def test_the_local_secret_is_only_for_the_local_cluster(tmp_path, monkeypatch, g
     """`user add` needs the login before it looks for the controllers. Nothing connects here."""
     stored_cluster(tmp_path / "data")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("shardkv.process.local_cluster.find_serve_processes", lambda pids: ())
+    monkeypatch.setattr("shardkv.local.cluster.find_serve_processes", lambda pids: ())
     logins = []
 
     def record(token, login):

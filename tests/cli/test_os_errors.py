@@ -10,7 +10,9 @@ from click.testing import CliRunner
 
 from shardkv.admin.errors import explain_error
 from shardkv.cli.main import main
-from shardkv.process.local_cluster import ClusterError, Process, check_free
+from shardkv.local.errors import ClusterError
+from shardkv.local.ports import check_free
+from shardkv.local.processes import Process
 from shardkv.process.serving import run
 from shardkv.raft.errors import CorruptState
 from shardkv.storage.tables import classify_error, is_in_use

@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from bench.isolation import proxies_for_downloads
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util.extras import install_advice
 from tests.check.sources import ROOT

@@ -11,7 +11,8 @@ from time import monotonic, sleep
 
 import pytest
 
-from shardkv.process.local_cluster import Process, free_port_base
+from shardkv.local.ports import free_port_base
+from shardkv.local.processes import Process
 from shardkv.process.secret_file import fresh_secret, write_secrets
 from shardkv.testing import SHARDKV, ThrowawayCluster
 

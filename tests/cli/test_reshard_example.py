@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from tests.check.sources import ROOT
 from tests.helpers.redis_proxy import wait_until_listening

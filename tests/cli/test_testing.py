@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process.local_cluster import Process
+from shardkv.local.processes import Process
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 
 pytestmark = pytest.mark.processes

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process.local_cluster import Cluster, free_port_base
+from shardkv.local.cluster import Cluster
+from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
 from tests.check.sources import MANUAL
 

@@ -16,9 +16,9 @@ import click
 import pytest
 
 from bench.live import SHARDKV, LiveCluster
+from shardkv.local.ports import free_port_base
 from shardkv.observe.exporting import log_output
 from shardkv.observe.exporting.log_output import printing_in_background
-from shardkv.process.local_cluster import free_port_base
 from tests.helpers.waiting import until
 
 

@@ -28,7 +28,7 @@ from shardkv.client.limits import BUILDER_WAIT_SECONDS, FRESH_SECONDS
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.frames import Limits

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.live import LiveCluster
-from shardkv.process.local_cluster import Process
+from shardkv.local.processes import Process
 
 
 def flip(path: Path, offset: int, count: int = 16) -> None:

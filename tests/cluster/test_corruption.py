@@ -12,7 +12,7 @@ import pytest
 
 from bench.live import Appenders, LiveCluster
 from shardkv.client import ShardClerk
-from shardkv.process.local_cluster import Process
+from shardkv.local.processes import Process
 from shardkv.raft.replica import ReplicaOptions
 from shardkv.wire.status import ReplicaStatus
 from tests.check.procedures import Procedure

@@ -14,7 +14,8 @@ import pytest
 from shardkv import Synced
 from shardkv import shardkv_pb2 as pb
 from shardkv.kv_pb2_grpc import KVStub
-from shardkv.process.local_cluster import HTTP_PROXY, free_port_base
+from shardkv.local.ports import free_port_base
+from shardkv.local.processes import HTTP_PROXY
 from shardkv.testing import ThrowawayCluster
 
 pytestmark = pytest.mark.processes

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from bench.live import Appenders, LiveCluster, in_background
-from shardkv.process.local_cluster import Process
+from shardkv.local.processes import Process
 
 pytestmark = pytest.mark.processes
 

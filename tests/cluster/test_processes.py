@@ -32,7 +32,7 @@ from shardkv.client import (
     Unavailable,
     ValueTooLarge,
 )
-from shardkv.process.local_cluster import Cluster
+from shardkv.local.cluster import Cluster
 from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.rpc.stream import CALL, PROTOCOL_VERSION, RECORD, pack_hello
 from tests.cluster.real_processes import serve

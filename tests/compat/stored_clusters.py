@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from shardkv.process.local_cluster import LAST_PORT, reserve_ports
+from shardkv.local.ports import LAST_PORT, reserve_ports
 from shardkv.testing import SHARDKV
 
 STORED = Path(__file__).with_name("stored")

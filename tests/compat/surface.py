@@ -35,7 +35,7 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from shardkv import AsyncShardClerk, ShardClerk
 from shardkv.http.proxy import HttpProxy
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
 from tests.check.sources import PACKAGES, ROOT
 

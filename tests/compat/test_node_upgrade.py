@@ -11,7 +11,7 @@ from threading import Event
 
 import pytest
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
 from shardkv.testing import SHARDKV
 from shardkv.wire.kv.features import LEVEL

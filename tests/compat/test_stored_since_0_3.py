@@ -15,7 +15,8 @@ import pytest
 import redis
 
 from shardkv import Change, Operator, Reset, ShardClerk
-from shardkv.process.local_cluster import REDIS_PROXY, Cluster
+from shardkv.local.cluster import Cluster
+from shardkv.local.processes import REDIS_PROXY
 from shardkv.process.secret_file import read_secrets
 from tests.compat.stored_clusters import ONE_OF_EACH, as_bytes, attempt, expected, run, run_json, unpack, up
 

@@ -1,6 +1,7 @@
 import pytest
 
-from shardkv.process.local_cluster import HTTP_PROXY, free_port_base
+from shardkv.local.ports import free_port_base
+from shardkv.local.processes import HTTP_PROXY
 from shardkv.testing import ThrowawayCluster
 from tests.http.clients import Client
 

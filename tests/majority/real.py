@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
 from shardkv.wire.security.tls import POLL_SECONDS, Tls
 from tests.check.sources import ROOT

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import ShardClerk
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import ThrowawayCluster
 from tests.check.sources import MANUAL, ROOT
 from tests.helpers.redis_proxy import redis_proxy, wait_until_listening

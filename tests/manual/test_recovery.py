@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from shardkv.process.local_cluster import Cluster
+from shardkv.local.cluster import Cluster
 from tests.check.procedures import Procedure
 from tests.check.shell_blocks import open_shell, shell_blocks
 from tests.helpers.waiting import until

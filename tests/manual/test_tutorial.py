@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from shardkv import ShardClerk
-from shardkv.process.local_cluster import Cluster, free_port_base
+from shardkv.local.cluster import Cluster
+from shardkv.local.ports import free_port_base
 from tests.check.sources import MANUAL
 
 pytestmark = pytest.mark.processes

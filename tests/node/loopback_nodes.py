@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import psutil
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
 from tests.helpers.waiting import until
 from tests.node.command_line import run

@@ -6,11 +6,11 @@ from unittest import mock
 
 import pytest
 
+from shardkv.local.ports import free_port_base
 from shardkv.node.machine import RealMachine
 from shardkv.node.options import SupervisorOptions
 from shardkv.process.directory.identity import Identity
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.local_cluster import free_port_base
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import directory_name
 

@@ -20,8 +20,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from shardkv import shardkv_pb2 as pb
 from shardkv.cli import probe
 from shardkv.kv_pb2_grpc import KVStub
+from shardkv.local.ports import free_port_base
 from shardkv.node.grpc_port import GrpcPort
-from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.controller_pb2_grpc import ControllerStub

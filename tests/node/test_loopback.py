@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.calls import Code, parse_reply

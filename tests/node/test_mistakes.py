@@ -14,13 +14,13 @@ from click.testing import CliRunner
 from cryptography import x509
 
 from shardkv.cli.main import main
+from shardkv.local.ports import free_port_base
 from shardkv.node import machine
 from shardkv.node.agent import MAGIC, NODE_FILE, VERSION
 from shardkv.node.checks import claim_ports
 from shardkv.node.options import SupervisorOptions, cgroup_limits, metrics_address, ports_of, slots_for
 from shardkv.observe.diagnosing.node_summary import placement_problems
 from shardkv.process.cluster_wide.preflight import PreflightChecks
-from shardkv.process.local_cluster import free_port_base
 from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.shardctrler import nodes_pb2 as pb
 from tests.cli.commands import CLOSED_ADDRESS, forget

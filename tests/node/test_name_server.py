@@ -12,7 +12,7 @@ from subprocess import PIPE
 import pytest
 import redis
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
 from tests.harness import nursery

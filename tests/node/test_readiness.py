@@ -14,7 +14,7 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.cli import probe
 from shardkv.kv_pb2_grpc import KVStub
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
 from tests.helpers.refusals import assert_refused

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
 from tests.helpers.waiting import until
 from tests.node.command_line import assert_fails, run

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION
+from shardkv.local.ports import free_port_base
 from shardkv.observe.collecting.node_reports import fetch_node_report
-from shardkv.process.local_cluster import free_port_base
 from shardkv.raft.integrity.checked_file import unpack_file
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.testing import SHARDKV

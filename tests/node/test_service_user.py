@@ -11,9 +11,9 @@ from unittest import mock
 
 import pytest
 
+from shardkv.local.ports import free_port_base
 from shardkv.node import _service_user, systemd
 from shardkv.process.directory.identity import CannotStart
-from shardkv.process.local_cluster import free_port_base
 from tests.cli.commands import forget
 from tests.node.command_line import elsewhere, run  # noqa: F401
 from tests.node.processes import PORTS

@@ -8,10 +8,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from shardkv.access.accounts import ACCOUNTS, AccountsFollower
+from shardkv.local.ports import free_port_base
 from shardkv.node import systemd, tls_installation
 from shardkv.process.directory.identity import open_data
 from shardkv.process.file_names import NODE_FILE
-from shardkv.process.local_cluster import free_port_base
 from shardkv.shardctrler import nodes_pb2, shardctrler_pb2
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.security.auth import certificate_id

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from shardkv.local.ports import free_port_base
 from shardkv.observe.exporting.http import http_response, serve_http
-from shardkv.process.local_cluster import free_port_base
 
 
 def page(text):

@@ -19,7 +19,7 @@ from click.testing import CliRunner
 
 from shardkv.cli.main import main
 from shardkv.http.proxy import HttpProxy
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.proxy.tls_files import ProxyTlsFiles
 from shardkv.resp.proxy import RedisProxy
 from shardkv.testing import SHARDKV, ThrowawayCluster

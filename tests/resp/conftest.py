@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import ThrowawayCluster
 from tests.resp.raw_client import RawClient
 

@@ -12,7 +12,7 @@ import redis
 from click.testing import CliRunner
 
 from shardkv.cli.main import main
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.resp.dispatch import COMMANDS
 from shardkv.resp.proxy import RedisProxy
 from shardkv.resp.session import SESSION_COMMANDS

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.testing import ThrowawayCluster
 
 pytestmark = [

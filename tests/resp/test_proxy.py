@@ -11,7 +11,8 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from shardkv.process.local_cluster import REDIS_PROXY, free_port_base
+from shardkv.local.ports import free_port_base
+from shardkv.local.processes import REDIS_PROXY
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.util.address import split_address
 from tests.helpers.waiting import until

@@ -13,7 +13,7 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
-from shardkv.process.local_cluster import Process
+from shardkv.local.processes import Process
 from shardkv.wire.rpc.stream import CALL, HELLO, RECORD
 from tests.wire.raw_records import anonymous_hello
 

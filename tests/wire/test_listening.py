@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from shardkv.process.local_cluster import free_port_base
+from shardkv.local.ports import free_port_base
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
 from shardkv.wire.rpc.acceptor import ListeningSockets
 from tests.helpers.waiting import eventually

@@ -10,12 +10,10 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
+from shardkv.local.cluster import Cluster
+from shardkv.local.processes import Process
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.symptoms.replica_problems import lacks_voters_since_recovery, lost_group_advice
-from shardkv.process.local_cluster import (
-    Cluster,
-    Process,
-)
 from shardkv.wire.status import Statuses
 
 

@@ -89,7 +89,9 @@ def _kill_cluster(directory: Path) -> None:
 
 def _find_pids(directory: Path) -> set[int]:
     """The running processes of the manifest, and those that it does not list yet or that a test has started."""
-    from shardkv.process.local_cluster import Cluster, ClusterError, ServeProcess
+    from shardkv.local.cluster import Cluster
+    from shardkv.local.errors import ClusterError
+    from shardkv.local.search import ServeProcess
     from shardkv.process.secret_file import SECRET
     from shardkv.wire.util.platform import find_processes
 

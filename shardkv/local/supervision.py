@@ -12,17 +12,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from shardkv.process._ephemeral_files import delete_own_files, record_earlier_files
-from shardkv.process.local_cluster import (
-    HTTP_PROXY,
-    PROXIES,
-    REDIS_PROXY,
-    Cluster,
-    ClusterError,
-    Process,
-    check_free,
-    free_port_base,
-)
+from shardkv.local.cluster import Cluster
+from shardkv.local.ephemeral_files import delete_own_files, record_earlier_files
+from shardkv.local.errors import ClusterError
+from shardkv.local.ports import check_free, free_port_base
+from shardkv.local.processes import HTTP_PROXY, PROXIES, REDIS_PROXY, Process
 from shardkv.process.secret_file import MANIFEST, SECRET
 from shardkv.raft.file_permissions import make_directory, restrict_permissions
 

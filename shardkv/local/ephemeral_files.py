@@ -13,8 +13,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from shardkv.local.cluster import Cluster
+from shardkv.local.errors import ClusterError
 from shardkv.process.file_names import IDENTITY, LOG_FILE
-from shardkv.process.local_cluster import Cluster, ClusterError
 from shardkv.process.secret_file import MANIFEST, SECRET
 from shardkv.wire.util.bounded_json import parse_json
 
