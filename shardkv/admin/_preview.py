@@ -6,7 +6,6 @@ are then chosen as by the real command (`spread.py`), on a copy of the map.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
@@ -22,6 +21,7 @@ from shardkv.shardctrler.even_shares import plan_by_load
 from shardkv.shardctrler.locating.whereabouts import poll_groups
 from shardkv.shardctrler.shard_map import Change, Config, Shard, ShardId
 from shardkv.wire.status import ShardStatus
+from shardkv.wire.util.polling import Polls
 
 
 @dataclass(frozen=True)
@@ -94,10 +94,8 @@ class Preview:
 
     async def _served_shards(self, timeout: float, show: Show) -> dict[ShardId, ShardStatus]:
         """The status of each shard that is served. The wait for their sizes is limited to half of `timeout`."""
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + timeout / 2
         spans = {shard.id: (shard.start, shard.end) for shard in self.before.shards()}
-        while True:
+        async for _ in Polls(timeout / 2, POLL_INTERVAL_SECONDS[0]):
             overview = await self.session.overview(timeout)
             served = {
                 shard: status
@@ -106,11 +104,9 @@ class Preview:
             }
             if not any(status.is_size_partial for status in served.values()):
                 return served
-            if clock() >= deadline:
-                self.warn("the groups are still measuring their shards: for all sizes, give a longer --timeout")
-                return served
             show("waiting for the sizes of the shards")
-            await asyncio.sleep(POLL_INTERVAL_SECONDS[0])
+        self.warn("the groups are still measuring their shards: for all sizes, give a longer --timeout")
+        return served
 
     def _apply(self, change: Change, share_below: float = 0.5) -> None:
         self.after.apply(change)

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from itertools import count
+from math import inf
 
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, FindLogin
 from shardkv.admin.errors import explain_error
+from shardkv.admin.retrying import retry
 from shardkv.admin.session import Session
 from shardkv.backup.archiving.archiver import Archiver, RoundResult
 from shardkv.backup.archiving.leases import RENEW_SECONDS
@@ -24,7 +25,7 @@ from shardkv.backup.stores.encryption import WrongKey
 from shardkv.backup.stores.store import Store, StoreFull
 from shardkv.observe.collecting.backup_times import announce_periods, announcing_periods, report_backup
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
-from shardkv.wire.util.backoff import BackoffBounds, delay_after
+from shardkv.wire.util.backoff import BackoffBounds
 
 # Archiving is retried soon, because the replicas keep their logs only for a while. A backup costs much more.
 ARCHIVE_BACKOFF_SECONDS = (1.0, 15.0)
@@ -158,18 +159,18 @@ class ArchiveRunner:
 
         need_new_session = (ControllerUnavailable, AccessDenied)
         while True:
-            await retry(
+            await keep_trying(
                 "archiving", run_checked_round, ARCHIVE_BACKOFF_SECONDS, self._on_note, need_new_session
             )
             await self._wait_for_next_round()
 
     async def _keep_backing_up(self, schedule: Schedule) -> None:
         while True:
-            await retry("the schedule", schedule.run_once, BACKUP_BACKOFF_SECONDS, self._on_note)
+            await keep_trying("the schedule", schedule.run_once, BACKUP_BACKOFF_SECONDS, self._on_note)
             await schedule.wait()
 
 
-async def retry(
+async def keep_trying(
     what: str,
     work: Callable[[], Awaitable[None]],
     backoff: BackoffBounds,
@@ -180,17 +181,14 @@ async def retry(
 
     Bugs, permanent errors and errors of the types in `passed_on` are raised.
     """
-    for failures in count():
-        try:
-            return await work()
-        except Exception as error:
-            if isinstance(error, (*PERMANENT_ERRORS, *passed_on)):
-                raise
-            explained = explain_error(error)
-            if explained is None:
-                raise
-            reason, _ = explained
-            advice = f". {FULL_STORE_ADVICE}" if isinstance(error, StoreFull) else ""
-        delay = delay_after(failures, backoff)
-        on_note(f"{what} has failed, and is retried in {delay:.0f} s: {reason}{advice}")
-        await asyncio.sleep(delay)
+
+    def is_temporary(error: Exception) -> bool:
+        return not isinstance(error, (*PERMANENT_ERRORS, *passed_on)) and explain_error(error) is not None
+
+    def describe(error: Exception, delay: float) -> str:
+        explained = explain_error(error)
+        assert explained is not None
+        advice = f". {FULL_STORE_ADVICE}" if isinstance(error, StoreFull) else ""
+        return f"{what} has failed, and is retried in {delay:.0f} s: {explained[0]}{advice}"
+
+    await retry(work, is_temporary, inf, on_note, backoff=backoff, describe=describe)

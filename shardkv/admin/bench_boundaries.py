@@ -22,6 +22,7 @@ from shardkv.shardctrler.balance.modes import ON
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Config, Gid, Shard
+from shardkv.wire.util.polling import Polls
 
 # A boundary stays if removing it would migrate more keys than this.
 MAX_MIGRATED_KEYS = 1000
@@ -64,9 +65,7 @@ async def _automatic_boundaries(session: Session, since: int, config: Config, ti
 
 async def _remove(session: Session, key: bytes, since: int, timeout: float) -> bool:
     """Merge the two shards at `key` once both are served. Returns False if the automatic boundary stays."""
-    clock = asyncio.get_running_loop().time
-    deadline = clock() + timeout
-    while clock() < deadline:
+    async for _ in Polls(timeout, POLL_INTERVAL_SECONDS[0]):
         overview = await session.overview(timeout, with_sizes=False)
         config = overview.config
         if key not in await _automatic_boundaries(session, since, config, timeout):
@@ -74,7 +73,6 @@ async def _remove(session: Session, key: bytes, since: int, timeout: float) -> b
         lower = config.lookup_below(key)
         upper = config.lookup(key)
         if {lower.id, upper.id} & {shard.id for shard in overview.unserved()}:
-            await asyncio.sleep(POLL_INTERVAL_SECONDS[0])
             continue
         async with AsyncShardClerk(session.addresses, timeout, dialer=session.dialer) as clerk:
             gid = await _merged_owner(clerk, config, lower, upper)

@@ -6,14 +6,13 @@ leader can then be stopped without the outage of an election timeout.
 
 from __future__ import annotations
 
-import asyncio
-
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.replicas import group_name, query_replicas, query_statuses, require_leader, rpc_name
 from shardkv.admin.session import Session
 from shardkv.wire.calls import Code
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.status import ReplicaStatus
+from shardkv.wire.util.polling import Polls
 
 # The interval between two polls for the new leader.
 POLL_SECONDS = 0.1
@@ -26,7 +25,7 @@ async def transfer_leadership(
 
     Returns the statuses of the old and the new leader, which may differ from `replica`. Raises Failed.
     """
-    deadline = asyncio.get_running_loop().time() + timeout
+    polls = Polls(timeout, POLL_SECONDS)
     replicas = await query_replicas(session, gid, timeout)
     former = require_leader(gid, replicas)
     if replica == former.replica:
@@ -35,11 +34,10 @@ async def transfer_leadership(
     # A voter that has not replied would delay each poll until its timeout.
     silent = {address for address, status in replicas.items() if status is None}
     voters = [address for address in former.members.voters.values() if address not in silent]
-    while asyncio.get_running_loop().time() < deadline:
+    async for _ in polls:
         for status in await query_statuses(session, gid, voters):
             if status and status.is_leader and status.term > former.term:
                 return former, status
-        await asyncio.sleep(POLL_SECONDS)
     raise Failed(
         f"{group_name(gid)} has no new leader after {timeout:g} s: `shardkv status` shows whether its other "
         "replicas reply",

@@ -27,6 +27,7 @@ from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.sealing import sealed_verifier
 from shardkv.wire.security.tls import Tls
+from shardkv.wire.util.polling import Polls
 from shardkv.wire.util.text import plural
 
 LATER_REVOCATIONS = (
@@ -164,10 +165,9 @@ async def _add_accounts(session: Session, saved: Accounts, was_enabled: bool, lo
 
     A repetition changes nothing, but makes the controllers wait for the processes again.
     """
-    controller, now = session.controller, asyncio.get_running_loop().time
+    controller = session.controller
     encoded = replace(saved, revoked={}).encode()
-    deadline = now() + CONFIRMATION_SECONDS
-    while True:
+    async for _ in Polls(CONFIRMATION_SECONDS, CONFIRMATION_BACKOFF_SECONDS):
         request = ctl.AdminRequest(restore_accounts=sealed_verifier(encoded, login()))
         _, warning = await controller.change(request, CONTROLLER_TIMEOUT_SECONDS)
         lagging = list(controller.unconfirmed) if saved.enabled else []
@@ -178,12 +178,10 @@ async def _add_accounts(session: Session, saved: Accounts, was_enabled: bool, lo
             lagging = [address for address, status in zip(lagging, statuses, strict=True) if status]
         if not lagging:
             return warning
-        if now() > deadline:
-            raise BackupError(
-                f"the cluster stays closed, because {', '.join(lagging)} may not enforce access control yet: "
-                "`shardkv status` shows why. Then repeat the restore"
-            )
-        await asyncio.sleep(CONFIRMATION_BACKOFF_SECONDS)
+    raise BackupError(
+        f"the cluster stays closed, because {', '.join(lagging)} may not enforce access control yet: "
+        "`shardkv status` shows why. Then repeat the restore"
+    )
 
 
 async def import_user(session: Session, user: ctl.User, encryption_login: FindLogin) -> str:

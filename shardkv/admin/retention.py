@@ -8,8 +8,6 @@ its `config_num` has reached the number of that map.
 
 from __future__ import annotations
 
-import asyncio
-
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview
@@ -17,6 +15,7 @@ from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus
+from shardkv.wire.util.polling import Polls
 from shardkv.wire.util.text import format_size as format_byte_count
 from shardkv.wire.util.text import format_time
 
@@ -25,18 +24,15 @@ POLL_SECONDS = 0.1
 
 async def set_rule(session: Session, rule: pb.Retention, timeout: float) -> Overview:
     """Set the rule, and wait until every group follows it. Raises Failed, AdminRefused."""
-    clock = asyncio.get_running_loop().time
-    deadline = clock() + timeout
+    polls = Polls(timeout, POLL_SECONDS)
     num = await session.controller.admin(pb.AdminRequest(retain=rule), timeout)
-    while True:
+    async for _ in polls:
         overview = await session.overview(timeout, with_sizes=False)
         late = [gid for gid in overview.config.groups if _newest(overview, gid).config_num < num]
         if not late:
             return overview
-        if clock() >= deadline:
-            reason = f"group {late[0]} has not learned it yet: `shardkv status` shows why"
-            raise Failed(f"the rule is set, but {reason}", UNREACHABLE)
-        await asyncio.sleep(POLL_SECONDS)
+    reason = f"group {late[0]} has not learned it yet: `shardkv status` shows why"
+    raise Failed(f"the rule is set, but {reason}", UNREACHABLE)
 
 
 def describe_losses(old: Retention, new: Retention) -> list[str]:

@@ -32,6 +32,7 @@ from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.rpc.retries import CallResult
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.limits import TokenBucket
+from shardkv.wire.util.polling import Polls
 from shardkv.wire.util.tasks import cancel_and_wait
 
 # The stall timeout of one call.
@@ -326,11 +327,9 @@ async def _open_at_any(
     dialer: Dialer, check: StartedCheck, candidates: Sequence[str], cursor: bytes
 ) -> tuple[str, pb.ViewReply]:
     """Open a check's view at a near replica. Returns that, and the page at `cursor`. Raises SourceLost."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + OPEN_TIMEOUT_SECONDS
     request = pb.ViewRequest(check=check.id, cursor=cursor)
     reason = "every replica that replies has a problem"
-    while True:
+    async for _ in Polls(OPEN_TIMEOUT_SECONDS, RETRY_SECONDS):
         for address in sort_by_rtt(dialer, candidates):
             try:
                 return address, await _request_view(dialer, address, request)
@@ -339,9 +338,9 @@ async def _open_at_any(
         replies = await _poll_check(dialer, check, candidates)
         # A replica that lags, or replays its log after a restart, gets the view once it reaches the entry.
         lost = [reply for reply in replies if reply.state == pb.GONE and reply.applied_index >= check.index]
-        if len(lost) == len(candidates) or loop.time() > deadline:
-            raise SourceLost(f"no replica of {', '.join(check.members)} can open a view: {reason}")
-        await asyncio.sleep(RETRY_SECONDS)
+        if len(lost) == len(candidates):
+            break
+    raise SourceLost(f"no replica of {', '.join(check.members)} can open a view: {reason}")
 
 
 async def _poll_check(dialer: Dialer, check: StartedCheck, addresses: Sequence[str]) -> list[pb.CheckReply]:
@@ -365,15 +364,14 @@ async def read_log(
     This waits for an election, unless too few replicas reply to hold one. Raises BackupError, and Compacted
     if the replicas that reply lack the entries. That is a MaybeCompacted unless every member has replied.
     """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + LEADER_WAIT_SECONDS
-    while True:
+    async for _ in Polls(LEADER_WAIT_SECONDS, RETRY_SECONDS):
         try:
             return await _read_log_once(dialer, addresses, after, wait, barrier)
         except SourceLost as error:
-            if not error.lacks_leader or loop.time() >= deadline:
+            if not error.lacks_leader:
                 raise
-        await asyncio.sleep(RETRY_SECONDS)
+            last_error = error
+    raise last_error
 
 
 async def _read_log_once(

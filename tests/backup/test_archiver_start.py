@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.admin.archive_job import ArchiveJob, BackupPlan
-from shardkv.admin.archiving import ARCHIVE_BACKOFF_SECONDS, retry
+from shardkv.admin.archiving import ARCHIVE_BACKOFF_SECONDS, keep_trying
 from shardkv.backup.archiving.leases import RENEW_SECONDS
 from shardkv.backup.manifest import BackupError, Damaged
 from shardkv.backup.stores.encryption import KEY_ID_FILE
@@ -74,7 +74,7 @@ class Command:
     async def run(self, mode):
         if mode == "scheduled":
             work = partial(self.job.run_scheduled, self.store, PLAN, self.session)
-            await retry("archiving", work, ARCHIVE_BACKOFF_SECONDS, lambda note: None)
+            await keep_trying("archiving", work, ARCHIVE_BACKOFF_SECONDS, lambda note: None)
         else:
             await self.job.run_plain(self.session, once=mode == "once")
 

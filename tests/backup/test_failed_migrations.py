@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from shardkv.admin.archiving import BACKUP_BACKOFF_SECONDS, retry
+from shardkv.admin.archiving import BACKUP_BACKOFF_SECONDS, keep_trying
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.creation.schedule import Schedule
 from shardkv.backup.history.entry_times import TOLERANCE_MS
@@ -251,7 +251,9 @@ def test_backups_and_restores_wait_for_the_rebuild_of_a_recovered_map():
         schedule = Schedule(
             world.controller, world._dialer, store, scenario.archiver, new_backup, 1.0, None, notes.append
         )
-        running = asyncio.create_task(retry("it", schedule.run_once, BACKUP_BACKOFF_SECONDS, notes.append))
+        running = asyncio.create_task(
+            keep_trying("it", schedule.run_once, BACKUP_BACKOFF_SECONDS, notes.append)
+        )
         await asyncio.sleep(10)
         assert "rebuild-map" in notes[-1] and len(await catalog.list_backups(store)) == 1
         await scenario.operator.repair()

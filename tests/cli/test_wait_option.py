@@ -13,6 +13,7 @@ import pytest
 
 from shardkv.admin import retrying
 from shardkv.cli import probe
+from shardkv.wire.util import polling
 from tests.node.command_line import elsewhere, files, run, succeed  # noqa: F401
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
@@ -36,7 +37,7 @@ def test_health_waits_for_a_process_that_starts_and_prints_one_result(judge):
 
 def test_health_gives_the_last_reason_at_the_timeout(judge):
     judge.side_effect = lambda *_: NOT_SERVING if judge.call_count > 1 else ("UNKNOWN", "a:1 says UNKNOWN")
-    with mock.patch.object(retrying, "asyncio", wraps=asyncio) as clocked:
+    with mock.patch.object(polling, "asyncio", wraps=asyncio) as clocked:
         clocked.get_running_loop = lambda: mock.Mock(time=lambda: judge.call_count / 2)
         result = run("health a:1 --wait --wait-timeout 2 -o json")
     document = json.loads(result.stdout)

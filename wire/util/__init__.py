@@ -4,7 +4,8 @@ No data flows through the package as a whole. Look here before you write a mecha
 Begin with `steps.py`, because the servers' long computations build on it.
 
     Time and rates   `backoff.py` delays retries, `limits.py` is a token bucket, and `rtt.py` estimates the
-                     minimum RTT. `read_meter.py` reports the size of a call's results so far.
+                     minimum RTT. `polling.py` repeats a step until a timeout. `read_meter.py` reports the size
+                     of a call's results so far.
     The event loop   `steps.py` divides a long computation, and `time_slice.py` bounds a run of reads.
                      `daemon_calls.py` runs blocking calls that may never return. `tasks.py` and `shield.py`
                      help with tasks and futures.

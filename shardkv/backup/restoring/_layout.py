@@ -10,7 +10,6 @@ restore that the map is half done, and was not prepared by the operator.
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -36,6 +35,7 @@ from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId
 from shardkv.wire.calls import Dialer
 from shardkv.wire.status import ReplicaStatus, reachable
+from shardkv.wire.util.polling import Polls
 from shardkv.wire.util.tasks import run_each
 from shardkv.wire.util.text import format_size
 
@@ -110,9 +110,8 @@ async def wait_for_freed_space(controller: ControllerClient, dialer: Dialer) -> 
 
     The layout counts on that space. The wait also ends if nothing is freed for a while.
     """
-    now = asyncio.get_running_loop().time
-    min_leftover_bytes, deadline = inf, inf
-    while now() < deadline:
+    min_leftover_bytes = inf
+    async for _ in (polls := Polls(OPTIONS.leader_timeout_seconds, OPTIONS.heartbeat_seconds)):
         leftover_bytes = sum(
             status.state_bytes
             for status in _replicas(await _overview(controller, dialer))
@@ -121,8 +120,8 @@ async def wait_for_freed_space(controller: ControllerClient, dialer: Dialer) -> 
         if not leftover_bytes:
             return
         if leftover_bytes < min_leftover_bytes:
-            min_leftover_bytes, deadline = leftover_bytes, now() + OPTIONS.leader_timeout_seconds
-        await asyncio.sleep(OPTIONS.heartbeat_seconds)
+            min_leftover_bytes = leftover_bytes
+            polls.restart_timeout()
 
 
 def _replicas(overview: Overview) -> list[ReplicaStatus]:
@@ -247,18 +246,14 @@ async def _split(controller: ControllerClient, config: Config, keys: Sequence[by
 
 async def _wait_for_groups(controller: ControllerClient, dialer: Dialer) -> None:
     """Wait until every group has learned the map, or the next run could lock its old shards again."""
-    now = asyncio.get_running_loop().time
-    deadline = now() + OPTIONS.leader_timeout_seconds
     num = (await controller.query(None, OPTIONS.query_timeout_seconds)).num
-    while True:
+    async for _ in Polls(OPTIONS.leader_timeout_seconds, OPTIONS.retry_seconds):
         overview = await _overview(controller, dialer)
         informed = {gid for gid, leader in overview.leaders().items() if leader.config_num >= num}
         behind = overview.config.groups.keys() - informed
         if not behind:
             return
-        if now() > deadline:
-            raise BackupError(
-                f"group {min(behind)} has not learned the new shard map within "
-                f"{OPTIONS.leader_timeout_seconds:.0f} s: `shardkv status` shows why. Then repeat the command"
-            )
-        await asyncio.sleep(OPTIONS.retry_seconds)
+    raise BackupError(
+        f"group {min(behind)} has not learned the new shard map within "
+        f"{OPTIONS.leader_timeout_seconds:.0f} s: `shardkv status` shows why. Then repeat the command"
+    )

@@ -46,6 +46,7 @@ from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.rpc.retries import ReplicaCaller, Retries
 from shardkv.wire.upgrades import RAISE_LEVEL
 from shardkv.wire.util.address import LeaderTracker
+from shardkv.wire.util.polling import Polls
 from shardkv.wire.util.tasks import run_each
 
 
@@ -189,13 +190,12 @@ class RestoreRun:
 
         One round is enough unless shards are migrating. Raises BackupError, _HasData.
         """
-        now = asyncio.get_running_loop().time
-        deadline = now() + OPTIONS.migration_timeout_seconds
+        polls = Polls(OPTIONS.migration_timeout_seconds, OPTIONS.retry_seconds)
 
         def is_wanted(start: bytes) -> bool:
             return inside(start, b"", end) and not self._is_locked(start)
 
-        while True:
+        async for _ in polls:
             locked_before = len(self.shards)
             config = await self._controller.query(None, OPTIONS.query_timeout_seconds)
             targets = {target.gid: target for target in self._targets_in(config)}
@@ -210,15 +210,13 @@ class RestoreRun:
             if unlocked_key is None:
                 return
             if len(self.shards) > locked_before:
-                deadline = now() + OPTIONS.migration_timeout_seconds
-            if now() > deadline:
-                shard = config.lookup(unlocked_key)
-                owner = targets.get(shard.gid, "no group")
-                raise BackupError(
-                    f"shard {shard.id} is not served by {owner}, its group in the map: "
-                    "`shardkv admin status` shows why"
-                )
-            await asyncio.sleep(OPTIONS.retry_seconds)
+                polls.restart_timeout()
+        assert unlocked_key is not None
+        shard = config.lookup(unlocked_key)
+        owner = targets.get(shard.gid, "no group")
+        raise BackupError(
+            f"shard {shard.id} is not served by {owner}, its group in the map: `shardkv admin status` shows why"
+        )
 
     def _is_locked(self, key: bytes) -> bool:
         position = bisect_right(self.shards, key, key=attrgetter("start")) - 1

@@ -32,6 +32,7 @@ from shardkv.backup.manifest import BackupError, Missing
 from shardkv.backup.retention.reserve import write_with_reserve
 from shardkv.backup.stores.store import ObjectInfo, Store
 from shardkv.wire.util import platform
+from shardkv.wire.util.polling import Polls
 from shardkv.wire.util.tasks import cancel_and_wait
 
 MAX_PENDING_AGE = timedelta(days=1)  # An older `pending/<id>` belongs to a killed run.
@@ -150,9 +151,9 @@ async def _wait_for_release(
     store: Store, name: str, timeout: float, on_held: Callable[[], None] = lambda: None
 ) -> None:
     """Wait until a lock is released or abandoned, and call `on_held` once if it is held. Raises BackupError."""
-    started_at = changed_at = asyncio.get_running_loop().time()
+    changed_at = asyncio.get_running_loop().time()
     last: bytes | None = None
-    while True:
+    async for _ in Polls(timeout, POLL_SECONDS):
         try:
             value = await store.get(name)
         except Missing:
@@ -165,9 +166,7 @@ async def _wait_for_release(
         if now - changed_at > STALE_SECONDS:
             await store.delete(name)  # The holder was killed, or was suspended and will detect the loss.
             return
-        if now - started_at > timeout:
-            raise BackupError(f"{store.url}: a deletion has been cleaning up there for {timeout:.0f} s")
-        await asyncio.sleep(POLL_SECONDS)
+    raise BackupError(f"{store.url}: a deletion has been cleaning up there for {timeout:.0f} s")
 
 
 class GcLock:
