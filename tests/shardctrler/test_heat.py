@@ -89,6 +89,10 @@ def test_a_row_is_not_divided_without_evidence(load):
     assert rows_of(config_at(b"k4", b"k9"), {2: load}) == {b"": 0, b"k4": load.work, b"k9": 0}
 
 
+def test_a_row_is_divided_from_the_least_load_that_has_enough_samples():
+    assert rows_of(config_at(), {1: ShardLoad(MIN_HOT_WORK, 0, (b"k5/key",))})[b"k5/ke"] == MIN_HOT_WORK
+
+
 def test_many_shards_with_equal_loads_give_equal_rows():
     rows = rows_of(config_of(240), dict.fromkeys(range(1, 241), ShardLoad(1.0, 0)))
     assert list(rows.values()) == [10] * 24

@@ -34,6 +34,8 @@ KEY_ORDER = (
     "scrub",
     "undecided",
     "shards",
+    "total_reads",
+    "total_writes",
 )
 
 
