@@ -426,3 +426,11 @@ def test_a_chord_fails_only_if_a_lost_member_has_not_told_it(app, consumer, chec
         app.backend.mark_as_done(result.parent.results[0].id, 1)
     check_after(0, TUNING.reconnect_seconds)
     assert result.state == ("PENDING" if has_told_chord else "FAILURE") and stats(app).buried == 0
+
+
+def test_another_backend_forgets_the_failures_of_a_chain_but_not_of_a_chord():
+    backend = Mock(**{"get_state.return_value": "FAILURE"})
+    burials = Burials(None, None, SimpleNamespace(app=SimpleNamespace(backend=backend)), None)
+    member = {"task_id": "member", "group_id": "header", "chord": {"options": {"task_id": "callback"}}}
+    burials._withdraw({"task_id": "first", "chain": [{"options": member}, {"options": {}}]})
+    assert [call.args for call in backend.forget.call_args_list] == [("first",), ("member",)]

@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv.access.audit import is_access_probe
+from shardkv.client.errors import PermissionDenied
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.proxy.logins import OPTIONS, Logins, NotVerified
 from shardkv.proxy.probe import ClusterProbe, Readiness, Verdict
@@ -247,3 +248,23 @@ def test_a_probe_leaves_a_controller_that_is_cut_off_from_its_leader():
         assert await probe.ask(dialer) is Verdict.ACCEPTED
 
     run(scenario())
+
+
+@in_scene()
+async def test_commands_share_a_check_for_writes_and_only_a_denial_fails_them(scene):
+    clerk = await scene.log_in("ada")
+    for answer in ("", asyncio.Event().wait):  # The second never replies.
+
+        async def write_denial(dialer, answer=answer):
+            return answer and await answer()
+
+        with mock.patch.object(ClusterProbe, "write_denial", side_effect=write_denial) as probe:
+            await asyncio.gather(*(scene.logins.check_may_write(clerk) for _ in range(3)))
+        assert probe.call_count == 1
+        await asyncio.sleep(2 * OPTIONS.cache_seconds)
+    scene.invalid.add("ada")
+    for _ in range(2):
+        with pytest.raises(PermissionDenied):
+            await scene.logins.check_may_write(clerk)
+    await scene.logins.confirm(clerk.acts_for)
+    await scene.logins.check_may_write(clerk)  # The login is rejected, and has no dialer any more.
