@@ -196,6 +196,14 @@ async def test_a_new_leader_of_the_target_gives_a_lower_bound(world):
 
 
 @two_groups
+async def test_the_first_key_of_a_shard_counts(world):
+    await world.settle()
+    shard = (await world.config()).in_order[-1]
+    await world.clerk().put(shard.start, bytes(1_000_000))
+    assert "carried about 1.0 MB" in await admin(world, f"move {shard.id} {3 - shard.gid} --wait")
+
+
+@two_groups
 async def test_a_target_lists_an_arrival_for_a_minute(world):
     shard = await fill(world)
     await admin(world, f"move {shard.id} {3 - shard.gid} --wait")

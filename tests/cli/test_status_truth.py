@@ -7,6 +7,7 @@ import re
 import pytest
 
 from shardkv.admin.errors import REJECTED
+from shardkv.observe.diagnosing._last_resort import is_new_and_unneeded, may_give_up
 from shardkv.observe.symptoms.replica_problems import LATER_ADVICE, no_leader_problem, restart_advice
 from shardkv.wire.status import START_SECONDS, Members, ReplicaStatus
 from tests.cli.status_output import status
@@ -112,6 +113,8 @@ def test_a_new_group_that_starts_slowly_is_not_critical_and_leaves_without_a_los
             shown = (await status(world)).output
             assert "`shardkv admin leave 2`" in shown and not LOSES_DATA.search(shown), shown
             assert await health(world) == ("degraded", 0)
+            overview = await world.overview()
+            assert not may_give_up(overview, 2) and not is_new_and_unneeded(overview, 0)
         left = await console.type("admin", "leave", "2", "--wait")
         assert not left.exit_code, left.output
         assert (await health(world))[1] == 0
