@@ -11,8 +11,8 @@ SEEDS = range(0, 600, 6)  # These seeds aim at a migration, and have no archiver
 # Each row ends with the seed that is tried first.
 MUTANTS = [
     (recoveries.a_recovered_group_checks_nothing, "both serve", 24),
-    (recoveries.a_recovery_trusts_its_last_chunk, "both serve", 6),
-    (recoveries.a_copy_continues_after_a_recovery, "lack the token", 60),
+    (recoveries.a_recovery_trusts_its_last_chunk, "both serve", 18),
+    (recoveries.a_copy_continues_after_a_recovery, "lack the token", 576),
     (recoveries.a_target_waits_for_a_deleted_shard, "the advice does not help", 72),
     (recoveries.a_loss_ignores_silent_departed_groups, "both serve", 294),
 ]

@@ -392,6 +392,9 @@ def run_seed(seed: int) -> Counter[str]:
     with (
         loop.logging_disabled(),
         mock.patch.object(asyncio, "to_thread", inline),
+        # An operator who gives up data at once meets more unfinished work than one who waits for the advice.
+        mock.patch("shardkv.wire.status.START_SECONDS", 0.0),
+        mock.patch("shardkv.shardctrler.server.START_SECONDS", 0.0),
         mock.patch("shardkv.cli.commands.backup.open_given_store", return_value=scenario.store),
     ):
         return loop.run(scenario.run(), limit=LIMIT_SECONDS, seed=seed)

@@ -151,6 +151,8 @@ class Operator(Console):
         match words:
             case ["admin", "leave", *gids, "--data-is-lost"] if set(map(int, gids)) <= set(self.lost):
                 words.append("--yes")
+            case ["admin", "leave", gid] if int(gid) in self.lost:
+                pass  # It was lost before it had claimed its join.
             case ["admin", "rebuild-map", *_]:
                 words.append("--yes")
             case ["admin", "raise-level", _, *_]:
