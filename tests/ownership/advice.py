@@ -19,6 +19,7 @@ from tests.ownership.process import CONTROLLERS, OneAttemptClient, address_of
 from tests.ownership.tasks import Task
 
 LEAVE = re.compile(r"`shardkv admin leave ([\d ]+) --data-is-lost")
+REMOVE = re.compile(r"remove it: `shardkv admin leave (\d+)`")
 REBUILD = re.compile(r"`shardkv admin rebuild-map( --data-is-lost)?")
 STOP = re.compile(r"group (\d+) at \S+ follows another map.* stop it")
 JOIN = re.compile("`shardkv admin join`|add another group")
@@ -144,6 +145,9 @@ def _commands_in(text, cluster):
         lost = tuple(map(int, gids.split()))
         if set(lost) <= set(cluster.lost_gids):
             yield repair_task(cluster, lost)
+    for gid in map(int, REMOVE.findall(text)):
+        if gid in cluster.lost_gids:
+            yield admin_task(f"leave {gid}", leave={"gids": [gid]})
     for option in REBUILD.findall(text):
         yield repair_task(cluster, data_is_lost=bool(option))
     if JOIN.search(text):
