@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.client.transport.flow_control import FlowControl
 from shardkv.client.transport.options import BatcherOptions
+from tests.client.one_clerk import against_one_group
 
 OPTIONS = BatcherOptions()
 RTT_SECONDS = 0.001
@@ -134,3 +135,15 @@ def test_frames_become_smaller_once_a_group_counts_as_slow(base_latency: float, 
     flow = with_full_window()
     flow.base_latency = base_latency
     assert allowed_operations(flow) == allowed
+
+
+@against_one_group
+async def test_a_lone_batch_is_divided_only_if_it_is_large(group, clerk):
+    async def frames_for(writes):
+        before = len(group.frames)
+        async with clerk.batch() as batch:
+            for number in range(writes):
+                batch.put(str(number), "value")
+        return len(group.frames) - before
+
+    assert [await frames_for(writes) for writes in (100, 256, 600)] == [1, 1, 2]
