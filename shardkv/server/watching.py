@@ -61,6 +61,9 @@ SCAN_SECONDS = 0.000_015  # The cost of scanning for one poll.
 BATCH_SECONDS = 0.02
 # A follower learns of commits at once until about this long after its last poll, which bridges the gaps.
 LINGER_SECONDS = 1.0
+# If scans that find nothing use up their budget, the follower does without that for this long. Writes are then
+# so frequent that each append announces a commit, and the group saves the cost of the extra messages.
+RESPITE_SECONDS = 0.1
 RANGES_PER_POLL_COST = 3  # This many ranges cost as much time as one poll.
 
 
@@ -114,7 +117,7 @@ class WatchService(Service):
         self._buffer = machine.change_buffer
         self._scanned_index = 0
         self._timer: asyncio.Handle | None = None  # It wakes the next batch of polls.
-        self._linger_timer: asyncio.Handle | None = None  # It exists while the replica awaits commits.
+        self._linger_timer: asyncio.Handle | None = None  # It exists while the replica has watchers.
         self._was_polled = False  # Whether a poll has begun or woken since that timer was set.
         # The cached replies, by their segments and by whether they have previous values.
         self._replies: dict[tuple[tuple[WatchSegment, ...], bool], SharedReply] = {}
@@ -166,8 +169,7 @@ class WatchService(Service):
             return reject(Code.RETRY, "this replica cannot follow its leader: watch at another one")
         self._end_wait(watcher)  # The watcher has given up on its earlier poll.
         if self._linger_timer is None:
-            self._replica.await_commits(True)
-            self._linger_timer = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._check_linger)
+            self._await_commits(True, LINGER_SECONDS)
         self._was_polled = True
         # A watcher needs a proof that lasts it for a good part of another wait.
         # One that has asked for no wait needs a new proof, even if frozen keys extend its wait.
@@ -191,9 +193,15 @@ class WatchService(Service):
             if not may_wait:
                 deadline = 0.0  # The next iteration replies.
 
+    def _await_commits(self, is_awaiting: bool, seconds: float) -> None:
+        """Tell the leader whether to announce each commit at once, and decide again after that time."""
+        self._replica.await_commits(is_awaiting)
+        cancel(self._linger_timer)
+        self._linger_timer = asyncio.get_running_loop().call_later(seconds, self._check_linger)
+
     def _check_linger(self) -> None:
         if self.polls or self._was_polled:
-            self._linger_timer = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._check_linger)
+            self._await_commits(True, LINGER_SECONDS)
         else:
             self._linger_timer = None
             self._replica.await_commits(False)
@@ -309,8 +317,10 @@ class WatchService(Service):
             waiting.wake(may_wait)
             reply_cost += REPLY_SECONDS * (1 + len(waiting.ranges) / RANGES_PER_POLL_COST)
         # This is a token bucket. A poll with many ranges can exceed a batch's share, and delays the next one.
-        full_since = asyncio.get_running_loop().time() - BATCH_SECONDS
-        self._next_at = max(self._next_at, full_since) + max(scan_cost, reply_cost)
+        now = asyncio.get_running_loop().time()
+        self._next_at = max(self._next_at, now - BATCH_SECONDS) + max(scan_cost, reply_cost)
+        if self._next_at > now and not reply_cost:
+            self._await_commits(False, RESPITE_SECONDS)
         if self._due:
             self._schedule_batch()
         else:

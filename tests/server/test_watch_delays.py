@@ -15,7 +15,7 @@ from shardkv.client import Synced
 from shardkv.client.watches.manager import LONG_POLL_SECONDS
 from shardkv.raft.errors import NotLeader
 from shardkv.server._confirmations import is_plain
-from shardkv.server.watching import LINGER_SECONDS
+from shardkv.server.watching import LINGER_SECONDS, RESPITE_SECONDS
 from shardkv.state.ownership import State
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.watches import (
@@ -162,6 +162,35 @@ def test_an_event_follows_its_put_at_once(is_at_leader, pause_seconds):
         assert not replica.group.replica.core.health.awaits_commits
 
     scenario()
+
+
+@pytest.mark.parametrize(
+    ("watchers", "pause_seconds", "key", "has_respite"),
+    [
+        (300, 0.001, b"b", True),
+        (300, 0.02, b"b", False),
+        (3, 0.001, b"b", False),
+        (300, 0.001, b"a/1", False),
+    ],
+)
+def test_only_frequent_scans_for_many_idle_watchers_stop_the_notices_of_commits(
+    watchers, pause_seconds, key, has_respite
+):
+    async def scenario():
+        group, segment = await confirmed_segment(0.001)
+        requests = []
+        group.await_commits = requests.append
+        polls = [group.watches.poll(request(segment, 10_000, watcher)) for watcher in range(watchers)]
+        waiting = asyncio.gather(*polls)
+        for number in range(1, 50):
+            await asyncio.sleep(pause_seconds)
+            group._log(write(number, PUT, key, b"new", NOW_MS))
+        assert (False in requests) == has_respite
+        await asyncio.sleep(RESPITE_SECONDS + 0.01)
+        assert requests[-1:] != [False]
+        await waiting
+
+    loop.run(scenario())
 
 
 @pytest.mark.parametrize(
