@@ -374,10 +374,11 @@ class FrameWriter:
                     break
                 found.append(item)
                 size += len(item) + len(stored)
-        keys = [item[1:] for item in found]
-        self._batch.write(keys, [None] * len(keys))
         if len(found) >= MIN_RANGE_TOMBSTONE_KEYS:
-            self._batch.delete_page(found, size)  # One tombstone replaces those, so that later scans skip less.
+            keys = self._batch.delete_run(found, size)
+        else:
+            keys = [item[1:] for item in found]
+            self._batch.write(keys, [None] * len(keys))
         self._expiry.clear(descriptor, keys)
         self.range_deleted += found
         self.charged_bytes += size + RANGE_COST_BYTES + KEY_COST_BYTES * len(found)
