@@ -231,6 +231,18 @@ async def test_a_provisional_turn_excludes_others_and_reveals_no_unconfirmed_tic
 
 
 @in_world(**ONE_GROUP)
+async def test_no_other_first_caller_gets_a_provisional_turn(world: World) -> None:
+    queues = (await world.leader(1)).group.lock_queues
+    await world.clerk().lock("held").acquire()
+    for request in (
+        request_of(1, name=b"held"),
+        request_of(2, name=b"semaphore")._replace(slots=2),
+        request_of(3, name=b"returning")._replace(ticket=Ticket(1, 1, 1)),
+    ):
+        assert (await queues.serve(request)).ticket != NO_TICKET
+
+
+@in_world(**ONE_GROUP)
 async def test_a_caller_that_fails_in_its_provisional_turn_leaves_the_queue(world: World) -> None:
     clerk = world.clerk()
     with mock.patch.object(LeaseKeepAlive, "_try_acquire", side_effect=KeyError), pytest.raises(KeyError):
