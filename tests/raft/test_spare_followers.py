@@ -21,9 +21,10 @@ def batches(script, to: int) -> list[int]:
 
 
 @asynccontextmanager
-async def with_spare_follower(fast_commit_seconds: float = FAST, **reports):
+async def with_spare_follower(commit_seconds: float = FAST, sync_seconds: float = FAST, **reports):
     """A leader whose last commit has needed only replica 2. Replica 3 has acknowledged it later."""
-    async with as_leader(spare_append_seconds=INTERVAL, fast_commit_seconds=fast_commit_seconds) as script:
+    limits = {"fast_commit_seconds": commit_seconds, "fast_sync_seconds": sync_seconds}
+    async with as_leader(spare_append_seconds=INTERVAL, **limits) as script:
         await script.commit()
         await script.acknowledge(3, **reports)
         script.node._tick(1)
@@ -69,12 +70,12 @@ async def test_entries_that_waited_for_the_window_are_sent_without_a_further_eve
         assert batches(script, 3) == [1]
 
 
-@pytest.mark.parametrize("reason", ["slow commits", "watchers", "reads", "little space"])
+@pytest.mark.parametrize("reason", ["slow commits", "slow syncs", "watchers", "reads", "little space"])
 @in_virtual_time
 async def test_nothing_is_held_back(reason):
-    limit = 0.0 if reason == "slow commits" else FAST
+    limits = [0.0 if reason == slow else FAST for slow in ("slow commits", "slow syncs")]
     reports = {"awaits_commits": reason == "watchers", "low_on_space": reason == "little space"}
-    async with with_spare_follower(limit, **reports) as script:
+    async with with_spare_follower(*limits, **reports) as script:
         if reason == "reads":
             await script.deliver(ReadIndex(7), 3)
         await script.commit()
