@@ -62,10 +62,9 @@ from shardkv.client.txn.reservations import ReservationClient
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import Span
-from shardkv.wire.rpc._optional_members import has_real_time, set_cluster, start_call_of
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -106,10 +105,10 @@ class ClerkCore:
         self._overflow = Overflow(
             MAX_OUTSTANDING, self.operations.outstanding, self.locate, self.clocks.unreachable
         )
-        if has_real_time(dialer):
+        if dialer.has_real_time:
             self.clocks.wall_clock = time.time
         self.reservations = ReservationClient(
-            start_call_of(dialer), self._router, rng, self._wait_for_map, self.operations.last_writes
+            dialer.start_call, self._router, rng, self._wait_for_map, self.operations.last_writes
         )
         self._coordinator = Coordinator(self, self._router, rng)
         self.dispatcher = Dispatcher(
@@ -445,7 +444,7 @@ class ClerkCore:
                 self._loading = None
                 return
         self.clocks.observe(CONTROLLER, self._controller.clock_ms)
-        set_cluster(self._dialer, self._controller.cluster)
+        self._dialer.cluster = self._controller.cluster
         self.dispatcher.route_all(
             [each for each in self.operations.outstanding if each not in self.orphans.held]
         )

@@ -33,9 +33,9 @@ from shardkv.client.transport.dispatcher import Dispatcher
 from shardkv.client.transport.router import Router
 from shardkv.client.transport.slow_calls import SlowCallMonitor
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable, no_result_text
-from shardkv.wire.calls import Dialer, Rejection
+from shardkv.wire.calls import Rejection
 from shardkv.wire.kv.frames import RANGE_BACK
-from shardkv.wire.rpc.dialer import withdraw_unsent_of
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.tasks import cancel
 
 # The interval at which deadlines are checked.
@@ -77,7 +77,7 @@ class DeadlineSweeper:
     ) -> None:
         self._operations, self._router, self._dispatcher = operations, router, dispatcher
         self._controller, self._rng, self._before_sweep = controller, rng, before_sweep
-        self._withdraw_at = withdraw_unsent_of(dialer)
+        self._withdraw_at = dialer.withdraw_unsent
         self._loop = asyncio.get_running_loop()
         self._slow_calls = SlowCallMonitor(self._operations.outstanding, self._explain_wait, SWEEP_SECONDS)
         # Hot paths read these two, to save a call of `start`.

@@ -17,9 +17,8 @@ from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
 from shardkv.client.snapshots.client import SnapshotClient
 from shardkv.client.watches.manager import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.watches import Span
-from shardkv.wire.rpc.dialer import start_call_of
+from shardkv.wire.rpc.interface import Dialer
 
 
 class ExtendedCore(ClerkCore):
@@ -29,7 +28,7 @@ class ExtendedCore(ClerkCore):
         self, controllers: Sequence[str], dialer: Dialer, rng: Random, after_callers: AfterCallers | None = None
     ) -> None:
         super().__init__(controllers, dialer, rng, after_callers)
-        router, send_request = self._router, start_call_of(dialer)
+        router, send_request = self._router, dialer.start_call
         self._watches = WatchManager(dialer, router, rng)
         self.renewals = RenewalScheduler()
         self.keep_alive = LeaseKeepAlive(self, self._clerk_id, rng, send_request, router, self.renewals)

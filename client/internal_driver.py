@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from shardkv.client._sync.driver import Driver
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 
 
-def dialer_of(clerk: Driver) -> Dialer | None:
+def dialer_of(clerk: Driver) -> Dialer:
     """The dialer of a blocking clerk. Use it only on the clerks' event loop."""
+    assert clerk._dialer is not None, "the constructor creates it"
     return clerk._dialer
 
 

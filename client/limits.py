@@ -25,9 +25,10 @@ from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.txn._part_sizes import PartsTooLarge
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
+from shardkv.wire.calls import WITHOUT_SIZES, Unreachable
 from shardkv.wire.kv.frames import MAX_VALUE_BYTES, PUT, Limits
 from shardkv.wire.kv.transactions import PREPARES, largest_value
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 DEFAULT_LIMITS = Limits()

@@ -22,7 +22,8 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.message_checks import MAX_MEMBERS
 from shardkv.raft.protocol.messages import MAX_NODE, NodeId
 from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES, Replica
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Unreachable, ok_reply, reject
+from shardkv.wire.calls import WITHOUT_SIZES, Code, HandshakeFailed, Unreachable, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import StatusRejected, fetch_status, request_status
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST

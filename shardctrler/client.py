@@ -32,7 +32,6 @@ from shardkv.wire.calls import (
     USERS_IN_DOUBT,
     WITHOUT_SIZES,
     Code,
-    Dialer,
     Reason,
     Rejection,
     Unreachable,
@@ -41,8 +40,8 @@ from shardkv.wire.calls import (
     without_retry_after,
 )
 from shardkv.wire.rpc import attempts
-from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, candidates_of, count_machines
-from shardkv.wire.rpc.dialer import adopt_founding_of, rtt_lookup_of
+from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, count_machines
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.lookups import lookup_failure, needs_lookups, prefetch, timeout_text, unanswered_lookup
 from shardkv.wire.rpc.retries import Retries
 from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
@@ -217,7 +216,7 @@ class _Failures:
             text += ". The change may have been made, or may still happen"
         reasons = [failure.reason for failure in self.by_address.values()]
         reason = next((each for each in REPORTED_REASONS if each in reasons), Reason.OTHER)
-        lookup_failures = [lookup_failure(self._dialer, address) for address in self.by_address]
+        lookup_failures = [lookup_failure(self._dialer.resolver, address) for address in self.by_address]
         if reason is Reason.OTHER and lookup_failures and all(lookup_failures):
             reason = Reason.LOOKUP_FAILED
         return ControllerUnavailable(text, self.retry_after, tried, has_replied, reason, is_outcome_unknown)
@@ -259,11 +258,11 @@ class _HedgedRequest:
                 if sender == address:
                     raise reply
             wait = self._remaining(began, timeout)
-        raise Unreachable(f"{address}: {timeout_text(self._dialer, address, timeout)}")
+        raise Unreachable(f"{address}: {timeout_text(self._dialer.resolver, address, timeout)}")
 
     def _remaining(self, began: float, timeout: float) -> float:
         """What is left of a stall timeout that has started at `began`."""
-        since_transfers = [attempts.seconds_since_transfer(self._dialer, each) for each in self._in_flight]
+        since_transfers = [self._dialer.seconds_since_transfer(each) for each in self._in_flight]
         remaining = timeout - min(self._loop.time() - began, *since_transfers)
         return remaining if remaining > TIMER_SLACK_SECONDS else 0.0
 
@@ -295,9 +294,9 @@ class ControllerClient:
         # Controllers that have failed since the last reply. One call may be too short to try all of them.
         self._failed: set[str] = set()
         self._foreign: set[str] = set()  # Since the last reply, servers of another cluster were found at these.
-        self._rtt, self._rng = rtt_lookup_of(dialer), rng
+        self._rtt, self._rng = dialer.rtt, rng
         # Only a current reply decides the cluster. A controller that is left from an earlier one has no quorum.
-        self._adopt_founding = adopt_founding_of(dialer)
+        self._adopt_founding = dialer.adopt_founding
         self._leader = LeaderTracker(rng.choice(self._addresses), rng)
         self._session = rng.randbytes(16)
         self._seq = 0
@@ -719,7 +718,7 @@ class ControllerClient:
         known = self.address_list
         addresses = known.with_fallbacks() if self._failed.issuperset(known) else known.current
         names = [name for name in addresses if name in known.configured and name not in known.voters]
-        return (*addresses, *(each for name in names for each in candidates_of(self._dialer, name)))
+        return (*addresses, *(each for name in names for each in self._dialer.candidates(name)))
 
     async def call(
         self,

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from math import ceil
-from typing import Any, Protocol
+from typing import Any
 
 # ---- Clients and handlers
 
@@ -73,18 +73,6 @@ class WatchStalled(Unreachable):
 
     Only a gateway's dialer raises this. Its gRPC caller may have more luck at another replica.
     """
-
-
-class Dialer(Protocol):
-    """An RPC client that can call any address. `wire/rpc/_optional_members.py` lists what else it may have."""
-
-    async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
-        """Send a call, and return the peer's reply. Raises Unreachable within `timeout` seconds.
-
-        Delivery is at-most-once. So if the reply is a rejection, no other copy of the call was executed.
-        """
-
-    async def close(self) -> None: ...
 
 
 ReplyCallback = Callable[[bytes | Unreachable], None]

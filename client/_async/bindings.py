@@ -25,8 +25,8 @@ from shardkv.client.orphans import UnresolvedWrite
 from shardkv.client.runtime import forks
 from shardkv.client.runtime.waiting import LoopCall
 from shardkv.client.txn.contention import ContentionLocks
-from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.interface import Dialer
 
 # The bindings that wait for their loop to shut down. A loop refers to its generators only weakly.
 _hooked: set[Binding] = set()

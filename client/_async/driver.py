@@ -23,9 +23,9 @@ from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
 from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.txn.contention import ContentionLocks
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.interface import PlainDialer, as_dialer
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.tls_contexts import Tls
 
@@ -43,14 +43,14 @@ class AsyncDriver(ClerkBase):
         limits: Limits = LIMITS_FROM_SERVERS,
         tls: Tls | None = None,
         login: Login | Operator | None = None,
-        dialer: Dialer | None = None,
+        dialer: PlainDialer | None = None,
         rng: Random | None = None,
     ) -> None:
         super().__init__(controllers, timeout, limits=limits, tls=tls, login=login)
         self._bindings = Bindings(
             self._controllers,
             timeout,
-            dialer or TcpDialer(tls=tls, login=login),
+            TcpDialer(tls=tls, login=login) if dialer is None else as_dialer(dialer),
             rng,
             owns_dialer=dialer is None,
             learns_limits=limits is LIMITS_FROM_SERVERS,

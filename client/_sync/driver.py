@@ -45,7 +45,6 @@ from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_
 from shardkv.client.transport.options import DirectOptions
 from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.rpc._optional_members import can_open_blocking
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login, Operator
@@ -113,7 +112,7 @@ class Driver(ClerkBase):
         )
         if self._limits is LIMITS_FROM_SERVERS or isinstance(self._limits, LearnedLimits):
             self._limits = core.limits.for_threads(partial(_weak_limits, ref(self)))
-        if can_open_blocking(dialer):
+        if dialer.has_blocking_streams:
             self._direct = core.direct = DirectPath(
                 core.dispatcher,
                 core.deadlines,

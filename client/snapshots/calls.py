@@ -25,8 +25,8 @@ from shardkv.client.errors import (
 from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Dialer, Rejection, is_from_other_cluster
-from shardkv.wire.rpc.lookups import confirm_group
+from shardkv.wire.calls import Code, Rejection, is_from_other_cluster
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller, Retries
 from shardkv.wire.upgrades import with_upgrade_hint
 from shardkv.wire.util.backoff import BackoffBounds
@@ -147,7 +147,7 @@ class GroupCalls:
             result = await self._caller.call(address, method, payload, stall_seconds, deadline, replicas)
         finally:
             hedge.cancel()
-        confirm_group(self._dialer, [address], gid)
+        self._dialer.confirm_group(address, gid)
         if result.code is Code.OK:
             return result.body
         if result.error is not None:

@@ -29,7 +29,7 @@ from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
 from shardkv.client.snapshots.read_ahead import ReadAhead
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Dialer, Rejection
+from shardkv.wire.calls import Rejection
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import FIRST_BUSY, GET, READ, MalformedFrame, SectionStatus, Status
 from shardkv.wire.kv.key_ranges import KeyRanges
@@ -42,6 +42,7 @@ from shardkv.wire.kv.snapshots import (
     SnapshotRequest,
 )
 from shardkv.wire.kv.watches import Span
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.read_meter import report_read_bytes
 from shardkv.wire.util.tasks import cancel, cancel_and_wait, run_each
 

@@ -45,11 +45,10 @@ from shardkv.client.transport.router import HEDGE_SECONDS, Router
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import ReservationClient
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, Shard, ShardId
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import ABANDON, RANGE_BACK, READ, WRITE
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import PREPARES
-from shardkv.wire.rpc.dialer import rtt_lookup_of, start_bulk_call_of, start_call_of, withdraw_unsent_of
+from shardkv.wire.rpc.interface import Dialer
 
 BATCHER_OPTIONS = BatcherOptions()
 # The delay before routing is retried, while no group serves the shard or the size limits are unknown.
@@ -79,7 +78,7 @@ class Dispatcher:
         self.operations, self.router, self.clocks = operations, router, clocks
         self._limits, self._reservations, self._coordinator = limits, reservations, coordinator
         self._dialer, self._rng, self.after_callers = dialer, rng, after_callers
-        self._send_request = start_call_of(dialer)
+        self._send_request = dialer.start_call
         self._loop = asyncio.get_running_loop()
         self.lanes = LaneSelector(router.lookup)
         self.batchers: dict[tuple[Gid, int], Batcher] = {}  # Keyed by group and lane.
@@ -269,15 +268,15 @@ class Dispatcher:
         traffic_class = lane & TRAFFIC_CLASS_MASK
         kind, method, is_spread, fallback_method = TRAFFIC_CLASSES[traffic_class]
         leader = self.router.leader(gid, self._rng)
-        rtt_to = rtt_lookup_of(self._dialer)
+        rtt_to = self._dialer.rtt
         replicas = ReplicaSelector(self._rng, method, is_spread, fallback_method, rtt_to, leader)
         send, small_calls = self._send_request, None
         if lane & BULK_LANE:
-            send = start_bulk_call_of(self._dialer)
+            send = self._dialer.start_bulk_call
             small_calls = (
                 self.batchers.get((gid, traffic_class)) or self._add_batcher(gid, traffic_class)
             ).flow
-        withdraw_at = withdraw_unsent_of(self._dialer)
+        withdraw_at = self._dialer.withdraw_unsent
         make = LoadBatcher if lane & LOAD_LANE else Batcher
         batcher = make(self, gid, kind, send, self._rng, replicas, BATCHER_OPTIONS, withdraw_at, small_calls)
         self.batchers[gid, lane] = batcher

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from math import inf
 from random import Random
 
-from shardkv.wire.rpc.dialer import RttLookup
+from shardkv.wire.rpc.interface import RttLookup
 from shardkv.wire.util.address import LeaderTracker
 
 # An unreachable leader gets one frame per this interval. An unreachable near replica is avoided for this long.

@@ -28,7 +28,6 @@ from shardkv.shardctrler.locating.previous_owners import PreviousOwners
 from shardkv.shardctrler.locating.shard_search import ShardSearch, ask_groups, with_voters
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
-from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import LeaderTracker, host_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
@@ -297,7 +296,8 @@ class Router:
         else:
             self._redirects.pop(shard, None)
             self._count_rejection(shard)
-        confirm_group(self._controller.dialer, self.addresses(gid), gid)
+        for address in self.addresses(gid):
+            self._controller.dialer.confirm_group(address, gid)
         self.refresh()
 
     def on_key_rejected(self, key: bytes, gid: Gid) -> None:

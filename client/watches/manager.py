@@ -47,7 +47,7 @@ from shardkv.client.transport.router import Router
 from shardkv.client.watches.outages import WatchOutage
 from shardkv.client.watches.wide_listing import CutSegment
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
-from shardkv.wire.calls import Code, Dialer, Rejection, Unreachable, WatchStalled
+from shardkv.wire.calls import Code, Rejection, Unreachable, WatchStalled
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import (
     UNKNOWN_PREVIOUS,
@@ -63,6 +63,7 @@ from shardkv.wire.kv.watches import (
     unpack_token,
     unpack_updates,
 )
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller
 from shardkv.wire.upgrades import with_upgrade_hint
 from shardkv.wire.util import backoff, platform

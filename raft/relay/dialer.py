@@ -15,11 +15,10 @@ from typing import Any
 
 from shardkv.raft.relay.request import PROBE, RelayedCall, Route
 from shardkv.raft.replica import Replica, all_addresses
-from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable
-from shardkv.wire.rpc import attempts, lookups
-from shardkv.wire.rpc._optional_members import disconnect_if_idle_of
-from shardkv.wire.rpc.candidates import Candidate, candidates_of
-from shardkv.wire.rpc.dialer import CONNECT_SECONDS, adopt_founding_of, rtt_lookup_of
+from shardkv.wire.calls import Code, HandshakeFailed, Unreachable
+from shardkv.wire.rpc.candidates import Candidate
+from shardkv.wire.rpc.dialer import CONNECT_SECONDS
+from shardkv.wire.rpc.interface import Dialer, ForwardingDialer
 from shardkv.wire.util.tasks import cancel_and_wait
 
 log = logging.getLogger(__name__)
@@ -41,8 +40,8 @@ class _Search:
         self.has_link = False
 
 
-class RelayingDialer:
-    """Wraps a process's dialer. Implements `Dialer`, and what callers may use besides, such as `rtt`."""
+class RelayingDialer(ForwardingDialer):
+    """Wraps a process's dialer, and sends calls on a route if their direct link is broken."""
 
     def __init__(
         self,
@@ -55,27 +54,23 @@ class RelayingDialer:
 
         A node's supervisor has no `replica`.
         """
+        super().__init__(dialer)
         self._replica = replica
-        self._dialer = dialer
         self._methods = methods
         self._replicas_with = replicas_with
         self._routes: dict[str, Route] = {}
         self._redirected_by: dict[str, str] = {}  # The replica that has last named each address as its leader.
         self._searches: dict[str, _Search] = {}
         self._own_tasks: set[asyncio.Task[None]] = set()  # The searches of a process without a replica.
-        self._rtt = rtt_lookup_of(dialer)
-        self.resolver = lookups.resolver_of(dialer)
-        self.adopt_founding = adopt_founding_of(dialer)
-        self.disconnect_if_idle = disconnect_if_idle_of(dialer)
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         """See `Dialer`. A direct call that waits for a stream may be withdrawn, and sent again on a route."""
         if method not in self._methods or isinstance(address, Candidate):
-            return await self._dialer.call(address, method, payload, timeout)
+            return await self.wrapped.call(address, method, payload, timeout)
         call = RelayedCall(address, method, payload, timeout)
-        if attempts.is_connected(self._dialer, address) or address in self._own_group():
+        if self.wrapped.is_connected(address) or address in self._own_group():
             self._routes.pop(address, None)
-            reply = await self._dialer.call(*call)
+            reply = await self.wrapped.call(*call)
         elif address in self._routes:
             reply = await self._call_on_route(call)
         else:
@@ -88,7 +83,7 @@ class RelayingDialer:
         """A route is kept only while it brings replies. A caller may cancel before a failure shows."""
         route = self._routes[call.address]
         try:
-            return await route.send(self._dialer, call)
+            return await route.send(self.wrapped, call)
         except (Unreachable, asyncio.CancelledError):
             if self._routes.get(call.address) is route:
                 del self._routes[call.address]
@@ -106,7 +101,7 @@ class RelayingDialer:
         found = loop.create_task(search.has_found.wait())
         try:
             await asyncio.wait([direct, found], return_when=asyncio.FIRST_COMPLETED)
-            if direct.done() or address not in self._routes or attempts.is_connected(self._dialer, address):
+            if direct.done() or address not in self._routes or self.wrapped.is_connected(address):
                 return await direct
             direct.cancel()
             return await self._call_on_route(call._replace(timeout=max(0.0, deadline - loop.time())))
@@ -115,7 +110,7 @@ class RelayingDialer:
 
     async def _call_directly(self, call: RelayedCall, search: _Search) -> bytes:
         try:
-            reply = await self._dialer.call(*call)
+            reply = await self.wrapped.call(*call)
         except HandshakeFailed:
             search.has_link = True
             raise
@@ -126,7 +121,7 @@ class RelayingDialer:
         """Probe all routes to `address` at once, and keep the first on which it replies."""
         try:
             await asyncio.sleep(GRACE_SECONDS)
-            if search.has_link or attempts.is_connected(self._dialer, address):
+            if search.has_link or self.wrapped.is_connected(address):
                 return
             route = await self._first_working_route(address)
             if route is None or search.has_link:
@@ -141,7 +136,7 @@ class RelayingDialer:
     async def _first_working_route(self, address: str) -> Route | None:
         async def probe(route: Route) -> Route | None:
             try:
-                await route.send(self._dialer, RelayedCall(address, PROBE, b"", CONNECT_SECONDS))
+                await route.send(self.wrapped, RelayedCall(address, PROBE, b"", CONNECT_SECONDS))
             except Unreachable:
                 return None
             return route
@@ -188,24 +183,20 @@ class RelayingDialer:
         return address if route is None else route.first_hop
 
     def is_connected(self, address: str) -> bool:
-        """See `ObservingDialer`. A route counts as a stream, so that its callee is not skipped as absent."""
-        return attempts.is_connected(self._dialer, address) or address in self._routes
+        """A route counts as a stream, so that its callee is not skipped as absent."""
+        return self.wrapped.is_connected(address) or address in self._routes
 
     def seconds_since_transfer(self, address: str) -> float:
-        """See `ObservingDialer`."""
-        return attempts.seconds_since_transfer(self._dialer, self._first_hop(address))
+        return self.wrapped.seconds_since_transfer(self._first_hop(address))
 
     def rtt(self, address: str) -> float:
-        """See `RttLookup`."""
-        return self._rtt(self._first_hop(address))
+        return self.wrapped.rtt(self._first_hop(address))
 
-    def candidates(self, address: str) -> Sequence[Candidate]:
-        """See `candidates_of`."""
-        return candidates_of(self._dialer, address)
+    def adopt_founding(self, address: str) -> None:
+        self.wrapped.adopt_founding(address)
 
-    def confirm_group(self, address: str, group: int) -> None:
-        """See `lookups.confirm_group`."""
-        lookups.confirm_group(self._dialer, [address], group)
+    async def disconnect_if_idle(self, address: str) -> None:
+        await self.wrapped.disconnect_if_idle(address)
 
     async def close(self) -> None:
         """The wrapped dialer belongs to the process, and a replica ends its searches itself."""

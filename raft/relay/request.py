@@ -8,8 +8,9 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Unreachable, parse_reply
 from shardkv.wire.rpc.attempts import MAX_ATTEMPT_SECONDS
+from shardkv.wire.rpc.interface import Dialer
 
 RELAY = "node.relay"  # The caller belongs to the receiver's group. The callee may be any process.
 FORWARD = "node.forward"  # The callee belongs to the receiver's group. The caller may be any process.

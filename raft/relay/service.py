@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from shardkv.raft.relay.request import FORWARD, RELAYED_CALLS, RelayedCall
 from shardkv.raft.replica import Replica, all_addresses
-from shardkv.wire.calls import Code, Dialer, Handler, Unreachable, ok_reply, reject
+from shardkv.wire.calls import Code, Handler, Unreachable, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.address import split_address
 
 

@@ -21,7 +21,7 @@ from shardkv.shardctrler.locating.whereabouts import Location, locations_in, par
 from shardkv.shardctrler.machine import ControllerMachine, is_redistribution, joining_groups
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import NO_GROUP, RETURN_REASON, Gid, ShardId
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus
 
 # The map may change during a round, and an entry without a placement may move other shards after it.

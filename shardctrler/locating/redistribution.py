@@ -21,7 +21,7 @@ from shardkv.shardctrler.locating.whereabouts import locate_shards
 from shardkv.shardctrler.machine import ControllerMachine, is_redistribution, joining_groups
 from shardkv.shardctrler.planner import Placement
 from shardkv.shardctrler.shard_map import Change, Gid, ShardId
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 
 
 class Redistributor:

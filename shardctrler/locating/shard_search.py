@@ -20,9 +20,9 @@ from math import inf
 
 from shardkv.shardctrler.locating.previous_owners import Source
 from shardkv.shardctrler.shard_map import Gid, Shard
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
 from shardkv.wire.kv.key_ranges import KeyRanges
-from shardkv.wire.rpc.lookups import confirm_group
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.backoff import delay_after
@@ -107,7 +107,7 @@ async def ask_groups(dialer: Dialer, groups: Mapping[Gid, Sequence[str]], on_sta
         if status is not None and status.gid == gid:
             on_status(gid, address, status)
         else:
-            confirm_group(dialer, [address], gid)
+            dialer.confirm_group(address, gid)
 
     await asyncio.gather(*(ask_replica(gid, address) for gid in groups for address in groups[gid]))
 

@@ -30,7 +30,8 @@ from shardkv.shardctrler.locating.whereabouts import poll_group
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Config, Group, Move, Shard, inside
-from shardkv.wire.calls import CHANGE_MUST_WAIT, Dialer
+from shardkv.wire.calls import CHANGE_MUST_WAIT
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util import backoff
 

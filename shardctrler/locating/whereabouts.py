@@ -11,7 +11,8 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from shardkv.shardctrler.shard_map import Gid, Group, ShardId
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel

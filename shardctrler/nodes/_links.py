@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from itertools import combinations
 
 from shardkv.raft.relay.request import FORWARD, PROBE, RelayedCall
-from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.calls import Code
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 
 

@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from shardkv.raft.service import supported_level
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Callee, Monitor
 from shardkv.shardctrler.nodes.options import NodeOptions
-from shardkv.wire.calls import Code, Dialer, certificate_fault
+from shardkv.wire.calls import Code, certificate_fault
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 
 

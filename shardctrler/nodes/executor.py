@@ -28,7 +28,8 @@ from shardkv.shardctrler.nodes.reports import fetch_report, report_members
 from shardkv.shardctrler.nodes.retention import ArchiverRecord
 from shardkv.shardctrler.nodes.state import RUNNING, name_of
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import NEW_LEADER, Code, Dialer
+from shardkv.wire.calls import NEW_LEADER, Code
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.util.tasks import cancel_and_wait
 

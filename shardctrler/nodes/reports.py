@@ -15,7 +15,8 @@ from shardkv.raft.replica import Replica
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.calls import Code
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 
 

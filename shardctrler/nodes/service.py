@@ -32,7 +32,8 @@ from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_no
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey, is_dependable, renewal_needed
 from shardkv.shardctrler.nodes.verdicts import hindrance
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
-from shardkv.wire.calls import NEW_LEADER, Code, Dialer, ok_reply, reject
+from shardkv.wire.calls import NEW_LEADER, Code, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.text import plural
 

@@ -10,7 +10,8 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.state import RUNNING, name_of
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.text import plural
 

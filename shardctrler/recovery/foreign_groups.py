@@ -31,8 +31,9 @@ from shardkv.shardctrler.recovery.reassignment import Reassignment
 from shardkv.shardctrler.recovery.rebuild import describe_rebuild, pending_migrations, plan_with_reassignment
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
-from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable
+from shardkv.wire.calls import REJECTS_LOGIN, Code, HandshakeFailed, Unreachable
 from shardkv.wire.rpc.attempts import attempt
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.lookups import unanswered_lookup
 from shardkv.wire.rpc.retries import CallResult, call_once
 from shardkv.wire.security.sealing import Sealing

@@ -14,7 +14,7 @@ from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.shardctrler.recovery.rebuild import pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 
 
 async def fetch_named(dialer: Dialer, address: str) -> pb.Holdings:

@@ -47,7 +47,8 @@ from shardkv.shardctrler.recovery.reassignment import Reassignment, describe_kep
 from shardkv.shardctrler.recovery.rebuild import pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
 from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, KeyRange, Move, Shard, ShardId
-from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable
+from shardkv.wire.calls import HandshakeFailed, Unreachable
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import ForeignGroup, Span
 from shardkv.wire.util.key_text import range_arguments

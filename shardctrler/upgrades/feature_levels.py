@@ -27,7 +27,8 @@ from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.raft.service import supported_level
-from shardkv.wire.calls import Code, Dialer, ok_reply, reject
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.backoff import next_delay
 from shardkv.wire.util.tasks import cancel_and_wait

@@ -18,8 +18,9 @@ from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.messages import NO_NODE, NodeId
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.access.accounts import Accounts
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Unreachable, parse_reply
 from shardkv.wire.rpc.attempts import attempt
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.sealing import Sealing
 
 STALL_SECONDS = 1.0  # The stall timeout of a request for a peer's copy.

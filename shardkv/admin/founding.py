@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -24,10 +24,8 @@ from shardkv.observe.collecting.overview import AwaitedShards
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
-from shardkv.wire.calls import Dialer, HandshakeFailed
-from shardkv.wire.rpc.candidates import Candidate, candidates_of
-from shardkv.wire.rpc.lookups import resolver_of
-from shardkv.wire.rpc.resolver import Resolver
+from shardkv.wire.calls import HandshakeFailed
+from shardkv.wire.rpc.interface import Dialer, ForwardingDialer
 
 FOUNDING_ADVICE = "Start it, and repeat the command"
 RECOVERY_ADVICE = (
@@ -36,25 +34,15 @@ RECOVERY_ADVICE = (
 )
 
 
-@dataclass(frozen=True)
-class _LimitedDialer:
+class _LimitedDialer(ForwardingDialer):
     """Limits each call to `--timeout`. Cancelling a whole attempt would not name the node that is silent."""
 
-    dialer: Dialer
-    max_seconds: float
+    def __init__(self, dialer: Dialer, max_seconds: float) -> None:
+        super().__init__(dialer)
+        self._max_seconds = max_seconds
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
-        return await self.dialer.call(address, method, payload, min(timeout, self.max_seconds))
-
-    @property
-    def resolver(self) -> Resolver | None:
-        return resolver_of(self.dialer)
-
-    def candidates(self, address: str) -> Sequence[Candidate]:
-        return candidates_of(self.dialer, address)
-
-    async def close(self) -> None:
-        await self.dialer.close()
+        return await self.wrapped.call(address, method, payload, min(timeout, self._max_seconds))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

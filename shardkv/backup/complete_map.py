@@ -9,7 +9,7 @@ from shardkv.backup.manifest import BackupError
 from shardkv.observe.symptoms.replica_problems import ProblemKind, map_problems
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 
 

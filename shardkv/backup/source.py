@@ -24,11 +24,11 @@ from shardkv.observe.collecting.consistency_check import (
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.state import layout
-from shardkv.wire.calls import WITHOUT_SIZES, Code, ConnectionBroken, Dialer, Unreachable
+from shardkv.wire.calls import WITHOUT_SIZES, Code, ConnectionBroken, Unreachable
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.packed_pairs import PackedPairs
-from shardkv.wire.rpc.attempts import attempt, is_connected
-from shardkv.wire.rpc.dialer import rtt_lookup_of
+from shardkv.wire.rpc.attempts import attempt
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import CallResult
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.limits import TokenBucket
@@ -171,9 +171,9 @@ def sort_by_rtt(dialer: Dialer, addresses: Sequence[str]) -> list[str]:
 
     Those without a connection come last, because each call to a dead or frozen machine takes seconds.
     """
-    rtt = rtt_lookup_of(dialer)
+    rtt = dialer.rtt
     return sorted(
-        addresses, key=lambda address: (not is_connected(dialer, address), rtt(address) // RTT_STEP_SECONDS)
+        addresses, key=lambda address: (not dialer.is_connected(address), rtt(address) // RTT_STEP_SECONDS)
     )
 
 

@@ -16,7 +16,8 @@ from click.core import ParameterSource
 from shardkv.client.requests import DEFAULT_TIMEOUT
 from shardkv.shardctrler.client import ControllerUnavailable, no_result_text
 from shardkv.wire.calls import Reason
-from shardkv.wire.rpc.lookups import needs_lookups, resolver_of
+from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.lookups import needs_lookups
 from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.util.address import host_of
 from shardkv.wire.util.tasks import cancel
@@ -35,12 +36,12 @@ def is_timeout_default() -> bool:
     return context is not None and context.get_parameter_source("timeout") in (None, ParameterSource.DEFAULT)
 
 
-async def wait_for_first_lookup(dialer: object, controllers: Sequence[str], timeout: float) -> float:
+async def wait_for_first_lookup(dialer: Dialer, controllers: Sequence[str], timeout: float) -> float:
     """Wait until the lookup of any of these addresses has ended, and return the seconds that it took.
 
     Raises ControllerUnavailable.
     """
-    resolver = resolver_of(dialer)
+    resolver = dialer.resolver
     if resolver is None or not needs_lookups(dialer, controllers):
         return 0.0
     clock = asyncio.get_running_loop().time

@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from shardkv.wire.calls import Dialer, Unreachable
+from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
-from shardkv.wire.rpc.dialer import start_bulk_call_of
+from shardkv.wire.rpc.interface import ForwardingDialer
 from shardkv.wire.util.tasks import resolve
 
 MAX_SMALL_FRAME_BYTES = 2 * MAX_SMALL_BYTES  # This leaves room for the headers of a small call.
@@ -20,21 +20,16 @@ MAX_SMALL_FRAME_BYTES = 2 * MAX_SMALL_BYTES  # This leaves room for the headers 
 WINDOW_BYTES = 4 << 20
 
 
-class BulkDialer:
-    """Makes all calls over another dialer's second connections. It does not close that dialer."""
-
-    def __init__(self, dialer: Dialer) -> None:
-        self._start_call = start_bulk_call_of(dialer)
+class BulkDialer(ForwardingDialer):
+    """Makes all calls over another dialer's second connections."""
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         done: asyncio.Future[bytes | Unreachable] = asyncio.get_running_loop().create_future()
-        self._start_call(address, method, payload, timeout, lambda reply: resolve(done, reply))
+        self.wrapped.start_bulk_call(address, method, payload, timeout, lambda reply: resolve(done, reply))
         reply = await done
         if isinstance(reply, Unreachable):
             raise reply
         return reply
-
-    async def close(self) -> None: ...
 
 
 class SendWindow:

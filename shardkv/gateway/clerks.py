@@ -12,7 +12,6 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from random import Random
 
 from shardkv.client.change_history.pager import PastChange
@@ -47,18 +46,10 @@ from shardkv.gateway.local_dialer import CertificateLogin
 from shardkv.gateway.logins import ANONYMOUS, MIN_LOGINS, LoginPool, SingleClient
 from shardkv.gateway.principal import NEEDS_TOKEN, PRINCIPAL, Principal
 from shardkv.gateway.snapshots import GatewaySnapshots
-from shardkv.wire.calls import Dialer
+from shardkv.wire.calls import ReplyCallback
 from shardkv.wire.kv.frames import NO_SESSION, Limits
 from shardkv.wire.kv.transactions import Body
-from shardkv.wire.rpc._optional_members import (
-    candidates_of,
-    confirm_group,
-    is_connected,
-    resolver_of,
-    rtt_lookup_of,
-    seconds_since_transfer,
-    start_bulk_call_of,
-)
+from shardkv.wire.rpc.interface import Dialer, ForwardingDialer
 from shardkv.wire.security.auth import Login
 
 # The error code for each exception. The first matching class applies.
@@ -125,23 +116,13 @@ async def _next_event(
         raise
 
 
-class BorrowedDialer:
+class BorrowedDialer(ForwardingDialer):
     """Wraps this process's dialer for a clerk, so that the clerk cannot close it."""
 
-    def __init__(self, dialer: Dialer) -> None:
-        self.call = dialer.call
-        self.start_bulk_call = start_bulk_call_of(dialer)
-        self.rtt = rtt_lookup_of(dialer)
-        self.is_connected = partial(is_connected, dialer)
-        self.seconds_since_transfer = partial(seconds_since_transfer, dialer)
-        self.candidates = partial(candidates_of, dialer)
-        self.resolver = resolver_of(dialer)
-        self._dialer = dialer
-
-    def confirm_group(self, address: str, group: int) -> None:
-        confirm_group(self._dialer, [address], group)
-
-    async def close(self) -> None: ...
+    def start_bulk_call(
+        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
+    ) -> None:
+        self.wrapped.start_bulk_call(address, method, payload, timeout, done)
 
 
 class Gateway:

@@ -14,7 +14,8 @@ from shardkv.gateway.principal import PRINCIPAL
 from shardkv.raft.errors import Busy, NotLeader, OutOfSpace, RaftError
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.server import ControllerServer
-from shardkv.wire.calls import Code, Dialer, Reason, parse_reply
+from shardkv.wire.calls import Code, Reason, parse_reply
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util import backoff

@@ -18,7 +18,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.shield import shielded
 

@@ -21,9 +21,9 @@ from shardkv.gateway.principal import Principal
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import NO_GROUP
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Unreachable
 from shardkv.wire.kv.frames import REPLY, SectionStatus, unpack_sections
-from shardkv.wire.rpc.lookups import confirm_group
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Login
 from shardkv.wire.status import ReplicaStatus, leader_among
@@ -157,7 +157,7 @@ class Forwarder:
             with nullcontext(self._own_dialer) if login is None else self._logins.use(login) as dialer:
                 reply = await (BulkDialer(dialer) if is_bulk else dialer).call(address, method, frame, timeout)
                 if _rejects_first_section(reply):
-                    confirm_group(dialer, [address], gid)
+                    dialer.confirm_group(address, gid)
         except Unreachable:
             if reader is not None:
                 reader.on_failure(self._router.addresses(gid), address, is_unreachable=True)

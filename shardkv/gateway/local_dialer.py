@@ -18,12 +18,11 @@ from shardkv.wire.calls import (
     CALLS,
     LONG_POLLS,
     Code,
-    Dialer,
     Handler,
     Reason,
     Rejection,
+    ReplyCallback,
     ServerKind,
-    StartCall,
     Unreachable,
     WatchStalled,
     ok_reply,
@@ -31,8 +30,8 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.kv.frames import as_retry
 from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_poll
-from shardkv.wire.rpc.dialer import start_call_of
-from shardkv.wire.rpc.lookups import confirm_group, resolver_of
+from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.resolver import Resolver
 from shardkv.wire.security.auth import Authorizer, Caller, UnvalidatedLogin, recheck_permissions
 
 # After this time without progress a watch ends, so that the gRPC caller can watch at another replica, because
@@ -54,8 +53,11 @@ class CertificateLogin(UnvalidatedLogin):
     __slots__ = ()
 
 
-class LocalDialer:
-    """A `wire.calls.Dialer` that serves the calls that it cannot forward in-process, or rejects them."""
+class LocalDialer(Dialer):
+    """Serves the calls that it cannot forward in-process, or rejects them.
+
+    It reports no state of streams, because an address alone does not say which dialer a call takes, if any.
+    """
 
     def __init__(
         self,
@@ -71,7 +73,6 @@ class LocalDialer:
         """
         self._caller = Caller(user=user)
         self._controllers = controllers
-        self.resolver = resolver_of(controllers)
         self._asserting = asserting
         self._own_addresses = own_addresses
         self._handler = handler
@@ -96,15 +97,24 @@ class LocalDialer:
             self._rejected_at = -inf
         return reply
 
+    def start_bulk_call(
+        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
+    ) -> None:
+        self._bulk_twin.start_call(address, method, payload, timeout, done)
+
     @cached_property
-    def start_bulk_call(self) -> StartCall:
-        """See `TcpDialer.start_bulk_call`."""
+    def _bulk_twin(self) -> LocalDialer:
         twin = copy(self)
         twin._asserting = None if self._asserting is None else BulkDialer(self._asserting)
-        return start_call_of(twin)
+        return twin
+
+    @property
+    def resolver(self) -> Resolver | None:
+        return self._controllers.resolver
 
     def confirm_group(self, address: str, group: int) -> None:
-        confirm_group(self._asserting, [address], group)
+        if self._asserting is not None:
+            self._asserting.confirm_group(address, group)
 
     async def _call_group(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         """Call a replica in the user's name. If that is impossible, fall back to this process's own replica."""

@@ -26,10 +26,10 @@ from shardkv.gateway.transactions import IMPOSSIBLE_WRITES
 from shardkv.http.replace import replace_value
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.shardctrler.queries.shared_map import SharedMap
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import CAS_OP, DELETE, EXPIRE, GET, IF_VERSION, PUT, TTL, WITH_TTL
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.ttl import MAX_TTL_MS
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.read_meter import READ_METER
 
 KINDS_WITH_TTL_OR_CONDITION = (WITH_TTL, EXPIRE, IF_VERSION, CAS_OP)

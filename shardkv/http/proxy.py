@@ -34,8 +34,9 @@ from shardkv.http.targets import Query
 from shardkv.proxy.logins import OPTIONS, NotVerified
 from shardkv.proxy.monitoring import STOPPING
 from shardkv.proxy.server import Proxy
-from shardkv.wire.calls import WRONG_LOGIN, Dialer
+from shardkv.wire.calls import WRONG_LOGIN
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
 from shardkv.wire.security.auth import Audit, AuthState, Login
 from shardkv.wire.security.tls import TlsFiles

@@ -56,7 +56,8 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import REINSTATED, NodeOptions
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
-from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, reject
+from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import CallResult
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets

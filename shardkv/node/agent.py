@@ -51,7 +51,8 @@ from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, NodeOptions
 from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checksum_of, describe_replica
 from shardkv.shardctrler.nodes.timers import HeldTimers
-from shardkv.wire.calls import NOT_FOUNDED, Code, Dialer, ok_reply, reject
+from shardkv.wire.calls import NOT_FOUNDED, Code, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import NodeReport

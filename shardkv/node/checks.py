@@ -19,8 +19,9 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.service import BY_HAND
 from shardkv.shardctrler.nodes.state import changed, check_node
-from shardkv.wire.calls import Code, Dialer, HandshakeFailed
-from shardkv.wire.rpc.candidates import by_family, candidates_of
+from shardkv.wire.calls import Code, HandshakeFailed
+from shardkv.wire.rpc.candidates import by_family
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import node_names_in
@@ -136,7 +137,7 @@ async def _rejection_by_name(dialer: Dialer, address: str) -> str:
     rejection = await _login_rejection(dialer, address)
     if not rejection:
         return ""
-    candidates = candidates_of(dialer, address)
+    candidates = dialer.candidates(address)
     if not candidates:
         return rejection
     for family in by_family(candidates):

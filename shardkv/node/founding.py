@@ -19,8 +19,9 @@ from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLACE_AFTER_SECONDS
 from shardkv.shardctrler.nodes.placement import Site, Targets, make_sites
 from shardkv.shardctrler.nodes.state import RUNNING, changed, founding_accounts
 from shardkv.shardctrler.rejections import AdminRejection
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
-from shardkv.wire.rpc.candidates import Candidate, by_family, candidates_of
+from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.wire.rpc.candidates import Candidate, by_family
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.text import plural
 
 CALL_SECONDS = 10.0
@@ -235,7 +236,7 @@ async def _query(dialer: Dialer, addresses: Sequence[str]) -> tuple[dict[str, pb
     infos: dict[str, pb.NodeInfo] = {}
     missing = None
     for address, info in zip(addresses, replies, strict=True):
-        candidates = candidates_of(dialer, address)
+        candidates = dialer.candidates(address)
         if not candidates:
             infos[address] = info
             continue

@@ -23,6 +23,7 @@ from shardkv.wire.calls import Code, Handler, reject
 from shardkv.wire.rpc.acceptor import OPTIONS, Acceptor, Inbound
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.handshake import Authenticator
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.listener import offers_protocol
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES
@@ -93,7 +94,7 @@ class NoticePort:
         await self._acceptor.close()
 
 
-class NoticeDialer:
+class NoticeDialer(Dialer):
     """The `Dialer` for the notices' calls. They are rare, so it closes each connection after its reply."""
 
     def __init__(self, cluster: Callable[[], str], certificates: TlsFiles | None) -> None:

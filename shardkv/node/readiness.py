@@ -32,7 +32,8 @@ from shardkv.shardctrler.nodes.names import id_of
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.shortages import find_shortages
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica
-from shardkv.wire.calls import Code, Dialer, ok_reply, reject
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait

@@ -48,17 +48,14 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient,
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import OPTIONS, SUPERVISORS
 from shardkv.shardctrler.nodes.state import RUNNING
-from shardkv.wire.calls import Code, Dialer, HandshakeFailed, ok_reply, reject
+from shardkv.wire.calls import Code, HandshakeFailed, ok_reply, reject
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.rpc._optional_members import rtt_lookup_of
 from shardkv.wire.rpc.acceptor import DescriptorBudget, UserRules
-from shardkv.wire.rpc.attempts import is_connected, seconds_since_transfer
-from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, UsersNotLoaded
+from shardkv.wire.rpc.interface import ForwardingDialer
 from shardkv.wire.rpc.listener import Listener
-from shardkv.wire.rpc.lookups import resolver_of
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.rpc.users_poll import reply_to_users_poll
 from shardkv.wire.security.auth import Caller, Member, NodeLogin
@@ -403,25 +400,17 @@ class _NodeAccess(AccessControl):
         return payload  # A redirected call is audited where it is executed.
 
 
-class _DenialAsFailure:
+class _DenialAsFailure(ForwardingDialer):
     """A dialer for the heartbeats. One node with a wrong secret must not keep them from trying the others."""
 
-    def __init__(self, dialer: Dialer) -> None:
-        self._dialer = dialer
-        self.candidates = partial(candidates_of, dialer)
-        self.resolver = resolver_of(dialer)
-        self.rtt = rtt_lookup_of(dialer)
-        self.is_connected = partial(is_connected, dialer)
-        self.seconds_since_transfer = partial(seconds_since_transfer, dialer)
-
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
-        reply = await self._dialer.call(address, method, payload, timeout)
+        reply = await self.wrapped.call(address, method, payload, timeout)
         if reply[:1] == bytes([Code.DENIED]):
             raise HandshakeFailed(f"{address}: {reply[1:].decode(errors='replace')}", was_sent=False)
         return reply
 
     async def close(self) -> None:
-        await self._dialer.close()
+        await self.wrapped.close()
 
 
 def _credentials_for_heartbeat(certificates: TlsFiles | None) -> dict[str, object]:

@@ -24,7 +24,7 @@ from shardkv.node.tls_installation import TlsInstallation
 from shardkv.process.directory.identity import CannotStart
 from shardkv.raft.errors import DirectoryInUse
 from shardkv.raft.file_permissions import DIRECTORY_MODE
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.files import replace_file, sync_directory
 

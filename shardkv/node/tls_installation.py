@@ -13,7 +13,7 @@ from shardkv.node.options import SupervisorOptions
 from shardkv.observe.collecting.node_reports import fetch_node_report
 from shardkv.process.directory.identity import CannotStart
 from shardkv.shardctrler.nodes.options import OPTIONS
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.certificate_checks import DefectKind, Holder, continuity_defect, server_defect
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 

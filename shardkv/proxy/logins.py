@@ -29,8 +29,8 @@ from shardkv.client.limits import FRESH_SECONDS
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.proxy.probe import ClusterProbe, Verdict
 from shardkv.shardctrler.queries.shared_map import SharedMap
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.tasks import cancel
 

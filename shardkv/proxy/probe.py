@@ -17,7 +17,8 @@ from random import Random
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import addresses_request
 from shardkv.shardctrler.queries.shared_map import SharedMap
-from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.calls import Code
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import CallResult, call_once
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel, cancel_and_wait

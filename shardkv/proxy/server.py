@@ -18,10 +18,10 @@ from shardkv.proxy.probe import ClusterProbe, Readiness
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.shardctrler.queries.shared_map import SharedMap
-from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import FoundingId
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import Audit, Login, NoAudit
 from shardkv.wire.security.other_machines import HOW_TO_OPEN, other_machine_denial

@@ -15,8 +15,8 @@ from shardkv.resp.commands.database import KeyPrefix
 from shardkv.resp.connection import Connection
 from shardkv.resp.info import Statistics
 from shardkv.resp.stopping import drain
-from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
 from shardkv.wire.security.auth import Audit, Login
 from shardkv.wire.security.tls import TlsFiles

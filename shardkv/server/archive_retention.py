@@ -22,7 +22,8 @@ from shardkv.server.log_readers import archived_index
 from shardkv.server.reports.group_report import BEYOND_ANY_LOG
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus
 

@@ -14,8 +14,8 @@ from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.features import FLOOR, LEVEL, Feature
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus
 
 log = logging.getLogger(__name__)

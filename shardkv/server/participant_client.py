@@ -23,7 +23,6 @@ from shardkv.shardctrler.locating.shard_search import ShardSearch, with_voters
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.state import commands
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.causality import pack_seen_time, pop_log_time
 from shardkv.wire.kv.frames import SETTLE, WRITE, SectionReply, SectionStatus, Status, version_for
@@ -33,6 +32,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
     unpack_participant_reply,
 )
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
 

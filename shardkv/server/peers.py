@@ -9,9 +9,10 @@ from random import Random
 
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed
+from shardkv.wire.calls import REJECTS_LOGIN, Code, HandshakeFailed
 from shardkv.wire.rpc.attempts import is_absent
-from shardkv.wire.rpc.lookups import confirm_group, unanswered_lookup
+from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.lookups import unanswered_lookup
 from shardkv.wire.rpc.retries import ReplicaCaller
 from shardkv.wire.util.address import LeaderTracker
 
@@ -52,7 +53,7 @@ class PeerClient:
         addresses = self._with_located(gid, addresses)
         leader = self._leader(gid, addresses)
         result = await self._caller.call_leader(leader, addresses, method, payload, CALL_SECONDS)
-        confirm_group(self._dialer, [result.address], gid)
+        self._dialer.confirm_group(result.address, gid)
         if result.code is Code.DENIED or isinstance(result.error, HandshakeFailed):
             self.rejecting_login.add(gid)
         else:

@@ -7,7 +7,7 @@ from shardkv.raft.replica import Replica
 from shardkv.raft.service import change_members, transfer_leader
 from shardkv.server.service import CallHandler, Service
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 
 
 class ReplicationService(Service):

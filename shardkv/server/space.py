@@ -25,7 +25,8 @@ from shardkv.state import commands, layout
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import Engine, Range
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
+from shardkv.wire.calls import WITHOUT_SIZES, Unreachable
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import ReplicaStatus
 

@@ -35,12 +35,13 @@ from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import PREPARED, Participant, ParticipantState, decide
-from shardkv.wire.calls import Dialer, ok_reply
+from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.transactions import (
     ParticipantStatus,
     ResolveAction,
 )
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus, Undecided
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 

@@ -39,6 +39,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
+from shardkv.wire.rpc.interface import Dialer
 from tests.backup.in_memory import InMemory
 from tests.sim.environment.disk import SimDisk
 
@@ -152,7 +153,7 @@ def single_group_log() -> Log:
     return log
 
 
-class Cluster:
+class Cluster(Dialer):
     """One group with a hand-written log, as the archiver sees it: the controllers, and the calls of a
     replica.
     """

@@ -20,6 +20,7 @@ from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.codec import config_to_pb
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.archived_logs import CLUSTER, START
 from tests.backup.in_memory import InMemory
@@ -67,7 +68,7 @@ class DistantStore(InMemory):
         return super().list(prefix)
 
 
-class LargeCluster:
+class LargeCluster(Dialer):
     """A dialer that replies for a controller, and for one replica of each group. A reply has one entry."""
 
     def __init__(self, groups, shards=1, entry_bytes=20):

@@ -12,8 +12,8 @@ from shardkv.backup.restoring.restore import HeldRange, Restore
 from shardkv.backup.stores.store import chunk_name
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import layout
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.features import Feature
+from shardkv.wire.rpc.interface import Dialer
 from tests.sim.world import World
 
 Pairs = list[tuple[bytes, bytes]]

@@ -6,11 +6,12 @@ import pytest
 
 from shardkv.backup.source import CallLost, call_replica
 from shardkv.wire.calls import ConnectionBroken, Unreachable, ok_reply
+from shardkv.wire.rpc.interface import Dialer
 
 BROKEN, REPLY = ConnectionBroken("the connection broke"), ok_reply(b"entries")
 
 
-class ScriptedDialer:
+class ScriptedDialer(Dialer):
     def __init__(self, *results):
         self.results = list(results)
 

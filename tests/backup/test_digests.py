@@ -36,7 +36,8 @@ from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDige
 from shardkv.raft.protocol.space import Space
 from shardkv.state.digests import Digest, Digester, ShardRange
 from shardkv.storage.memory import MemoryEngine, MemoryView
-from shardkv.wire.calls import Dialer, Unreachable
+from shardkv.wire.calls import Unreachable
+from shardkv.wire.rpc.interface import Dialer
 from tests.backup.in_memory import InMemory
 from tests.doubles.dialling import Scripted
 from tests.helpers.cases import cases

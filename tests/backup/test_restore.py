@@ -19,7 +19,7 @@ from shardkv.server.group import GroupServer
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import RestoreLock, State
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from tests.backup.restoring import (
     KEYS,
     NAME,

@@ -37,6 +37,7 @@ from shardkv.state import commands
 from shardkv.state.restore_steps import list_restore_locks
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.kv import frames
+from shardkv.wire.rpc.interface import Dialer
 from tests.backup import restoring
 from tests.backup.archived_logs import Log, made
 from tests.backup.in_memory import InMemory
@@ -51,7 +52,7 @@ def key_of(shard):
     return b"%05d" % shard
 
 
-class Cluster:
+class Cluster(Dialer):
     """The controller and the dialer of a cluster whose groups are state machines without Raft."""
 
     def __init__(self, groups, shards):

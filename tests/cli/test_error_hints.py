@@ -12,6 +12,7 @@ from shardkv.cli.main import main
 from shardkv.client.errors import DeadlineExceeded, Unavailable
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import CertificateRejected
+from shardkv.wire.rpc.interface import Dialer
 from tests.sim.loop import run as run_in_virtual_time
 
 
@@ -53,7 +54,7 @@ def test_one_certificate_is_not_created_for_two_proxies(tmp_path) -> None:
 
 @pytest.mark.parametrize("kind", [Unavailable, ControllerUnavailable])
 def test_a_suspect_certificate_is_no_reason_to_start_a_cluster(kind) -> None:
-    class Rejecting:
+    class Rejecting(Dialer):
         async def call(self, address, *call):
             raise CertificateRejected(f"{address}: in any words", was_sent=False)
 

@@ -14,6 +14,7 @@ from shardkv.cli.main import main
 from shardkv.process.certificates import Authority
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import CertificateRejected, Code, HandshakeFailed, Unreachable, reject
+from shardkv.wire.rpc.interface import Dialer
 from tests.sim.loop import run
 from tests.wire.certificates import certified, expire, flags
 
@@ -23,7 +24,7 @@ DOWN, SHED = Unreachable("refused", was_sent=False), HandshakeFailed("reset", wa
 NO_LEADER = reject(Code.NOT_LEADER, "")
 
 
-class Controllers:
+class Controllers(Dialer):
     """A dialer at which each controller repeats a list of outcomes."""
 
     def __init__(self, outcomes):

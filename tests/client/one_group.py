@@ -31,6 +31,7 @@ from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames, lock_queue
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import HOLD, RELEASE, Limits
+from shardkv.wire.rpc.interface import Dialer
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import value_at
 
@@ -45,7 +46,7 @@ Fate = str | Code
 HOLDS, RELEASES = re.compile(bytes([HOLD])), re.compile(bytes([RELEASE]))
 
 
-class OneGroup:
+class OneGroup(Dialer):
     """See `raft.interfaces.Dialer`. `fate` decides what happens to a frame; by default it succeeds."""
 
     def __init__(self, shards: int = 1, gid: int = 1, cuts: Sequence[bytes] = ()) -> None:

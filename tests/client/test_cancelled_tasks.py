@@ -19,7 +19,6 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.snapshots import IDLE_SECONDS
-from shardkv.wire.rpc._optional_members import start_call_of
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 from tests.client.one_group import OneGroup
@@ -370,7 +369,7 @@ def test_closing_the_clerk_ends_a_mirror_whose_start_awaits_its_restart() -> Non
 def test_a_call_through_a_custom_dialer_is_answered_if_its_task_is_cancelled() -> None:
     async def main() -> None:
         replies = []
-        start_call_of(OneGroup())("g:1", "kv.status", b"", 1.0, replies.append)
+        OneGroup().start_call("g:1", "kv.status", b"", 1.0, replies.append)
         await cancel_other_tasks()
         (reply,) = replies
         assert isinstance(reply, Unreachable) and reply.was_sent

@@ -17,11 +17,12 @@ from shardkv.shardctrler.codec import config_to_pb
 from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames
+from shardkv.wire.rpc.interface import Dialer
 from tests.doubles.dialling import Scripted, gone
 from tests.sim.loop import run
 
 
-class OneGroup:
+class OneGroup(Dialer):
     """A dialer to a cluster of one group, which answers all frames with success while `gate` is open."""
 
     def __init__(self, *addresses: str) -> None:

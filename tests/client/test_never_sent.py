@@ -20,7 +20,8 @@ from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv import frames
-from shardkv.wire.rpc.dialer import TcpDialer, start_call_of
+from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.interface import Dialer
 from tests.client.one_group import OneGroup
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import run
@@ -143,11 +144,11 @@ def with_unresponsive_host(
 
     async def main() -> None:
         alive, tcp = OneGroup(cuts=[b"m"]), TcpDialer()
-        ask_alive = start_call_of(alive)
+        ask_alive = alive.start_call
         with socket.create_server(("127.0.0.1", 0)) as mute:
             address = f"127.0.0.1:{mute.getsockname()[1]}"
 
-            class MixedDialer:
+            class MixedDialer(Dialer):
                 call, close = staticmethod(alive.call), staticmethod(tcp.close)
 
                 def start_call(self, to: str, *arguments: object) -> None:
@@ -256,9 +257,9 @@ async def test_a_short_first_call_leaves_a_replica_that_does_not_connect(world: 
     settled = world.clerk(30.0)
     await settled.put("k", "before")
     inner, waiting = settled._core._dialer, []
-    send = start_call_of(inner)
+    send = inner.start_call
 
-    class FirstReplicaIsOff:
+    class FirstReplicaIsOff(Dialer):
         call = staticmethod(inner.call)
 
         def start_call(self, address, method, payload, timeout, done) -> None:

@@ -13,11 +13,12 @@ from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.service import KVService
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.rpc.interface import Dialer
 from tests.cluster.grpc_world import HERE, Context, failure, leader
 from tests.sim.world import World, in_world
 
 
-class NoNetwork:
+class NoNetwork(Dialer):
     """No other process replies, so the replica can only serve a call itself."""
 
     async def call(self, address, method, payload, timeout):

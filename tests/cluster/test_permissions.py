@@ -56,6 +56,7 @@ from shardkv.wire.calls import GRPC_PERMISSIONS, ok_reply
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.snapshots import Action, SnapshotReply, SnapshotRequest
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier
 from tests.cli.commands import COMMANDS, forget
@@ -369,7 +370,7 @@ class Site:
         return Caller("test", user, None if user == "certified" else Verifier.of(user))
 
 
-class AuthorizingDialer:
+class AuthorizingDialer(Dialer):
     """A user's dialer: the authorizer, and the groups behind it."""
 
     def __init__(self, site, user):

@@ -31,6 +31,7 @@ from shardkv.server.peers import PeerClient
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc.attempts import SKIP_SECONDS
+from shardkv.wire.rpc.interface import Dialer
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import NEW, restore
 from tests.doubles import controller_double
@@ -306,7 +307,7 @@ def test_a_check_starts_at_the_next_replica_after_a_useless_reply(useless: bytes
 
 
 def test_later_attempts_to_start_a_check_do_not_exceed_its_timeout() -> None:
-    class Hanging:
+    class Hanging(Dialer):
         async def call(self, address, method, payload, timeout):
             await asyncio.sleep(timeout)
             raise Unreachable(f"{address}: no reply")

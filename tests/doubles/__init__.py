@@ -15,7 +15,7 @@ from shardkv.raft.quiet_groups.timekeeper import Timekeeper
 from shardkv.raft.replica import Replica
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 
 
 def double_of(real_class, **members):
@@ -78,7 +78,9 @@ def keeping_time(timer):
 
 
 def dialer_double(call):
-    return double_of(Dialer, call=call)
+    dialer = Dialer()
+    dialer.call = double_of(Dialer, call=call).call
+    return dialer
 
 
 def controller_double(**members):
@@ -87,7 +89,7 @@ def controller_double(**members):
 
 def admin_session(**controller_members):
     """A real `Session` that can reach only a double of the controllers' client."""
-    session = Session(("controller:1",), double_of(Dialer))
+    session = Session(("controller:1",), Dialer())
     session.controller = controller_double(**controller_members)
     return session
 

@@ -11,14 +11,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable
 
-from shardkv.wire.calls import Dialer, Unreachable
+from shardkv.wire.calls import Unreachable
+from shardkv.wire.rpc.interface import Dialer
 
 Reply = bytes | None
 Script = Callable[[str, str, bytes], Reply | Awaitable[Reply]]
 
 
-class Scripted:
-    """See `wire.calls.Dialer`."""
+class Scripted(Dialer):
+    """See `Dialer`."""
 
     def __init__(self, script: Script, behind: Dialer | None = None) -> None:
         self._script, self._behind = script, behind

@@ -10,6 +10,7 @@ from shardkv.gateway.clerks import BorrowedDialer
 from shardkv.gateway.local_dialer import LocalDialer
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
+from shardkv.wire.rpc.interface import Dialer
 from tests.neighbours.ways import Grpc
 from tests.neighbours.world import NEAR, TROUBLED, make_world, now
 from tests.sim.environment.network import IS_BULK
@@ -63,7 +64,7 @@ def test_a_full_window_admits_requests_in_order_until_their_deadlines():
     run(scenario())
 
 
-class TwoConnections:
+class TwoConnections(Dialer):
     async def call(self, address, method, payload, timeout):
         return b"first"
 

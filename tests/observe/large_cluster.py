@@ -14,12 +14,13 @@ from shardkv.shardctrler.codec import change_to_pb, config_to_pb, group_to_pb
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.brief_status import abbreviate
 from shardkv.wire.calls import BRIEF, Code, Unreachable, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import Members, NodeReport, ReplicaStatus, ShardStatus
 from shardkv.wire.util.address import host_of
 from tests.sim import loop
 
 
-class LargeCluster:
+class LargeCluster(Dialer):
     def __init__(self, groups, shards, machines=3, port=7400):
         self.hosts = [f"127.0.1.{number + 1}" for number in range(machines)]
         self.nodes = [f"{host}:{port}" for host in self.hosts]

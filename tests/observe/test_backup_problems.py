@@ -17,9 +17,9 @@ from shardkv.observe.symptoms.backup_problems import backup_age_seconds, backup_
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.text import format_duration, format_time
-from tests.doubles import controller_double
 from tests.sim.environment.virtual_time import in_virtual_time
 
 START, YEAR = 1_800_000_000, 365 * 86_400
@@ -136,9 +136,9 @@ def test_a_duration_has_the_largest_unit_that_fits_twice():
 
 def controllers_that_reply(code):
     """A stand-in for both the dialer and the controllers' client."""
-    return controller_double(
-        addresses=("ctl:1",), changes=AsyncMock(), call=AsyncMock(return_value=reject(code))
-    )
+    both = Dialer()
+    both.addresses, both.changes, both.call = ("ctl:1",), AsyncMock(), AsyncMock(return_value=reject(code))
+    return both
 
 
 @in_virtual_time

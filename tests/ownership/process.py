@@ -17,6 +17,7 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.wire.rpc.interface import Dialer
 
 CONTROLLERS = 0  # The controllers' place among the groups.
 
@@ -73,7 +74,7 @@ class SteppedLoop(asyncio.BaseEventLoop):
         """There is nothing to close."""
 
 
-class Process:
+class Process(Dialer):
     """One Raft group in memory. It is the `Replica` and the `Dialer` of the code that it runs.
 
     A subclass has a `machine` and `handlers`, and defines `apply`, `capture` and `adopt`.

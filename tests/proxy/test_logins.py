@@ -3,7 +3,6 @@
 import asyncio
 from collections import Counter
 from random import Random
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -18,14 +17,16 @@ from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient, addresses_request
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import WRONG_LOGIN, Code, Unreachable, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Caller, Login
 from tests.client.one_group import OneGroup
+from tests.doubles import dialer_double
 from tests.sim.loop import run
 
 CONTROLLER, REPLICA = "c:1", "g:1"
 
 
-class UserDialer:
+class UserDialer(Dialer):
     def __init__(self, scene, login):
         self.scene, self.name = scene, login.name if login else ""
         scene.open.add(self)
@@ -241,7 +242,7 @@ def test_a_probe_leaves_a_controller_that_is_cut_off_from_its_leader():
         return ok_reply(b"") if address == CONTROLLER else reject(Code.DENIED, WRONG_LOGIN)
 
     async def scenario():
-        dialer, shard_map = SimpleNamespace(call=call), SharedMap()
+        dialer, shard_map = dialer_double(call), SharedMap()
         probe = ClusterProbe(ControllerAddresses(["stale:1", CONTROLLER]), shard_map)
         await probe.ask(dialer)
         shard_map.source = ControllerClient([CONTROLLER], dialer, Random(0))

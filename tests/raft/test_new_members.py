@@ -10,6 +10,7 @@ from shardkv.raft.errors import Busy, NotLeader
 from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.service import QUERY_INCARNATION, change_members
 from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import DiskIdentities, ReplicaStatus
 from tests.sim.raft.group import RaftWorld, in_world
 
@@ -22,7 +23,7 @@ def status(gid: int = 1, replica: int = 2, level: int = LEVEL, **fields) -> byte
     return ok_reply(ReplicaStatus(gid=gid, replica=replica, knows_level=level, disks=disks, **fields).encode())
 
 
-class Newcomer:
+class Newcomer(Dialer):
     """A dialer that reaches only the new replica. It gives these replies in turn, and repeats the last."""
 
     def __init__(self, *replies: bytes | None) -> None:

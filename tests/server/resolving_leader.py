@@ -19,6 +19,7 @@ from shardkv.wire.kv.transactions import (
     pack_prepare,
     pack_resolve,
 )
+from shardkv.wire.rpc.interface import Dialer
 from tests.doubles import cluster_time_double
 from tests.state.moving_group import Group
 from tests.state.one_machine import ONE, TWO
@@ -26,7 +27,7 @@ from tests.state.one_machine import ONE, TWO
 MAP = Config.of(1, [Shard(1, b"", b"m", 1, holder=1), Shard(2, b"m", b"", 2, holder=2)], [ONE, TWO])
 
 
-class Leader:
+class Leader(Dialer):
     """The leader of group 1, in a cluster whose group 2 is dead."""
 
     is_leader = True
@@ -34,7 +35,7 @@ class Leader:
     def __init__(self) -> None:
         self.group = Group()
         each: Any = self
-        self.resolver = TransactionResolver(
+        self.transactions = TransactionResolver(
             each, self.group.machine, each, each, Random(1), cluster_time_double(), lambda *part: False
         )
 
@@ -58,7 +59,7 @@ class Leader:
         """
         await asyncio.sleep(clerk / 10)
         self.prepare(clerk, b"a%d" % clerk, b"b")
-        self.resolver.on_state_change()
+        self.transactions.on_state_change()
         await asyncio.sleep(0.3 + clerk / 20)
         self.commit(clerk, b"a%d" % clerk, 1)
 
@@ -80,9 +81,9 @@ class Leader:
 
     async def work(self, seconds: float) -> set[bytes]:
         """Run for `seconds`, and return the keys that are still locked."""
-        self.resolver.on_state_change()
+        self.transactions.on_state_change()
         await asyncio.sleep(seconds)
-        await self.resolver.stop()
+        await self.transactions.stop()
         return {
             key
             for parts in self.group.machine.participants.by_shard.values()

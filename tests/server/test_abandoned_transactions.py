@@ -57,7 +57,7 @@ def test_busy_clerks_resolve_their_own_transactions() -> None:
         await asyncio.gather(leader.work(7.0), *map(leader.serve_slowly, range(1, 40)))
 
     run(scenario())
-    assert not leader.resolver.decided
+    assert not leader.transactions.decided
 
 
 @pytest.mark.costly
@@ -76,13 +76,13 @@ def test_a_leader_waits_a_bounded_time_while_there_are_slow_clerks() -> None:
         await leader.serve_slowly(1)
         for clerk in range(101, 106):
             assert await decided_after(clerk) < 1.5, "dead clerks do not count as slow ones"
-        assert leader.resolver.decided.total() == 5
+        assert leader.transactions.decided.total() == 5
         await asyncio.gather(*map(leader.serve_slowly, range(2, 101)))
-        assert leader.resolver.decided.total() > 5, "some took more than five seconds"
+        assert leader.transactions.decided.total() > 5, "some took more than five seconds"
         assert 2.0 < await decided_after(106) < 5.5
         await asyncio.sleep(15.0)
         assert await decided_after(107) < 1.5
-        await leader.resolver.stop()
+        await leader.transactions.stop()
 
     run(scenario())
 
@@ -94,7 +94,7 @@ def test_a_dead_clerks_locks_end_in_time_for_a_retry_within_a_second(pause: floa
 
     async def scenario() -> set[bytes]:
         leader.prepare(1, b"a", b"b")
-        leader.resolver.on_state_change()
+        leader.transactions.on_state_change()
         await asyncio.sleep(0.005)
         leader.commit(1, b"a", 1)
         await asyncio.sleep(pause)
@@ -113,7 +113,7 @@ def test_a_clerk_is_not_slow_because_its_next_transaction_comes_late() -> None:
     async def scenario() -> set[bytes]:
         leader.prepare(1, b"a", b"b")
         leader.commit(1, b"a", 1)
-        leader.resolver.on_state_change()
+        leader.transactions.on_state_change()
         await asyncio.sleep(30.0)
         leader.prepare(1, b"a", b"b", number=2, acked_below=2)
         return await leader.work(1.5)
@@ -178,7 +178,7 @@ def test_one_task_resolves_a_participant_in_all_of_its_shards() -> None:
 
     async def decide() -> None:
         part = 1, b"%016d" % 1, 1, ParticipantState.PREPARED
-        assert await leader.resolver.decide(part, 5.0) is ResolveAction.COMMIT
+        assert await leader.transactions.decide(part, 5.0) is ResolveAction.COMMIT
 
     run(decide())
     assert [leader.group.value(key) for key in (b"a", b"z")] == [b"1", b"1"]
@@ -200,7 +200,7 @@ def test_operators_see_what_a_transaction_waits_for_and_no_decision_is_guessed()
     leader.prepare(1, b"a", b"x")
     leader.prepare(2, b"b", b"c")
     undecided = UndecidedTransactions(
-        SimpleNamespace(now_ms=lambda: 9000), leader.group.machine, leader.resolver
+        SimpleNamespace(now_ms=lambda: 9000), leader.group.machine, leader.transactions
     )
     names = [transaction_name(b"%016d" % clerk, 1) for clerk in (1, 2)]
 
@@ -216,10 +216,10 @@ def test_operators_see_what_a_transaction_waits_for_and_no_decision_is_guessed()
             assert name not in reported or reported[name]["why"].startswith(why)
         (left,) = reply["parts"]
         assert (left["seconds"], left["key"], left["keys"], left["parts"]) == (8.0, "a", 1, 2)
-        await leader.resolver.stop()
+        await leader.transactions.stop()
 
     run(ask())
-    assert dict(leader.resolver.decided) == {"ABORT": 1}
+    assert dict(leader.transactions.decided) == {"ABORT": 1}
 
 
 def test_a_transaction_that_an_operator_resolves_is_not_queried_twice_at_once(
@@ -233,12 +233,12 @@ def test_a_transaction_that_an_operator_resolves_is_not_queried_twice_at_once(
 
     async def ask() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: failures.append(context))
-        leader.resolver.on_state_change()
+        leader.transactions.on_state_change()
         await asyncio.sleep(1.02)
         for clerk in range(3):
-            await leader.resolver.decide((1, b"%016d" % clerk, 1, ParticipantState.PREPARED), 0.0)
+            await leader.transactions.decide((1, b"%016d" % clerk, 1, ParticipantState.PREPARED), 0.0)
         await asyncio.sleep(8.0)
-        await leader.resolver.stop()
+        await leader.transactions.stop()
 
     run(ask())
     assert not failures
@@ -255,7 +255,7 @@ def test_a_scan_of_many_participants_yields_to_other_tasks(monkeypatch: pytest.M
         leader.prepare(clerk, b"a%d" % clerk, b"x")
 
     async def look() -> None:
-        resolver = leader.resolver
+        resolver = leader.transactions
         resolver.on_state_change()
         for _ in range(8):
             await asyncio.sleep(0)
@@ -305,10 +305,10 @@ def test_the_status_of_a_stuck_transaction_always_has_a_reason(controllers_reply
         if not controllers_reply:
             leader.query = lambda *_: asyncio.Future()
         leader.prepare(1, b"a", b"z")
-        leader.resolver.on_state_change()
+        leader.transactions.on_state_change()
         await asyncio.sleep(transaction_recovery.OPTIONS.stuck_seconds + 1)
-        assert reason in leader.resolver.stuck().why
-        await leader.resolver.stop()
+        assert reason in leader.transactions.stuck().why
+        await leader.transactions.stop()
 
     run(scenario())
 
@@ -317,10 +317,10 @@ def test_a_transaction_is_not_resolved_while_its_parts_are_arriving() -> None:
     async def scenario() -> None:
         leader = Leader()
         leader.prepare(1, b"a", b"b")
-        leader.resolver._is_arriving = lambda session, number: asyncio.get_running_loop().time() < 2
-        leader.resolver.on_state_change()
+        leader.transactions._is_arriving = lambda session, number: asyncio.get_running_loop().time() < 2
+        leader.transactions.on_state_change()
         await asyncio.sleep(1.9)
-        assert not leader.resolver.decided and await leader.work(0.5) == set()
+        assert not leader.transactions.decided and await leader.work(0.5) == set()
 
     run(scenario())
 

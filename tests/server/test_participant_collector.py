@@ -80,7 +80,7 @@ def test_participants_level_off_under_a_steady_stream_of_clerks(options, per_sec
         for second in range(12):
             for clerk in range(second * per_second, (second + 1) * per_second):
                 leader.leave(clerk, b"a", b"x")
-            leader.resolver.on_state_change()
+            leader.transactions.on_state_change()
             await asyncio.sleep(1)
             assert leader.stored_count <= 6 * per_second
         assert await leader.work(7) == set()
@@ -216,4 +216,4 @@ def test_dead_controllers_are_the_reason_only_if_no_group_was_tried(failing, rea
     setattr(leader, failing, fail)
     leader.prepare(1, b"a", b"x")
     assert run(leader.work(2)) == {b"a"}
-    assert leader.resolver.findings((1, b"%016d" % 1, 1, PREPARED)).reason.startswith(reason)
+    assert leader.transactions.findings((1, b"%016d" % 1, 1, PREPARED)).reason.startswith(reason)

@@ -18,6 +18,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state.values import HEADER_BYTES
 from shardkv.wire.calls import Code, Unreachable, ok_reply
 from shardkv.wire.status import ReplicaStatus
+from tests.doubles import dialer_double
 from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor
@@ -237,7 +238,7 @@ def test_a_peer_interrupts_a_group_once_for_each_term_of_its_recovery():
 
 def reconciler_with(call):
     return SimpleNamespace(
-        dialer=SimpleNamespace(call=call), machine=SimpleNamespace(gid=1), replica=SimpleNamespace(term=1)
+        dialer=dialer_double(call), machine=SimpleNamespace(gid=1), replica=SimpleNamespace(term=1)
     )
 
 

@@ -16,6 +16,7 @@ from shardkv.server.space import DOWN_SECONDS, TRIM_RESERVES, TRIM_SECONDS, Chan
 from shardkv.state import commands
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import Members, ReplicaStatus, VolumeStatus
 from tests.doubles import disk_space, replica_double
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -34,7 +35,7 @@ ENOUGH, SHORT = (with_free_bytes(TRIM_RESERVES * RESERVE_BYTES - missing) for mi
 UNMONITORED, DOWN = ReplicaStatus(), None
 
 
-class Leader:
+class Leader(Dialer):
     """Replica 1 of three, with the status of each. It is its own dialer, and its proposals have no effect."""
 
     id, is_leader, has_space = 1, True, True

@@ -7,12 +7,13 @@ import pytest
 from shardkv.raft.relay.request import RelayedCall
 from shardkv.shardctrler.nodes._links import find_missing_link
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from tests.sim.loop import run
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
 
 
-class Network:
+class Network(Dialer):
     """Each letter is a replica. `broken` has the directed links, and `silent` the sources that do not reply."""
 
     def __init__(self, broken="", silent="", reply=None):

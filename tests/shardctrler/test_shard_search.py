@@ -13,6 +13,7 @@ from shardkv.client.transport.router import Router
 from shardkv.shardctrler.locating import shard_search
 from shardkv.shardctrler.locating.previous_owners import MAX_PAGE_CHANGES, MAX_PAGES, PreviousOwners
 from shardkv.shardctrler.shard_map import Change, Config, Group, Merge, Move, Shard, Split
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import Members, ReplicaStatus, ShardStatus
 from tests.sim import loop
 from tests.sim.loop import world_time
@@ -24,7 +25,7 @@ LENDING = ShardStatus(state="LENDING")
 class Cluster:
     """The history of a map, and the groups' statuses. Group 1 begins with the shards 1, 2 and 3."""
 
-    dialer, last_address, max_reply_changes = None, "controller:1", 256
+    dialer, last_address, max_reply_changes = Dialer(), "controller:1", 256
 
     def __init__(self):
         self.config, self.history, self.rng = Config(), [], Random(0)

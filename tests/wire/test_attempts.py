@@ -12,7 +12,7 @@ import pytest
 from shardkv.gateway.clerks import BorrowedDialer
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc import attempts, stream
-from shardkv.wire.rpc.attempts import SKIP_SECONDS, Stalled, attempt, is_absent, is_connected
+from shardkv.wire.rpc.attempts import SKIP_SECONDS, Stalled, attempt, is_absent
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS, TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.retries import MAX_STALL_FACTOR, CallResult, ReplicaCaller, Retries
@@ -246,8 +246,8 @@ async def test_a_distant_replica_is_reached_after_a_skip_and_never_gets_the_skip
 
 def test_a_dialer_that_reports_nothing_has_no_absent_replicas_and_no_transfers():
     dialer = Scripted(lambda *call: b"")
-    assert is_connected(dialer, A) and not is_absent(dialer, A, (A, B, C))
-    assert attempts.seconds_since_transfer(dialer, A) == inf
+    assert dialer.is_connected(A) and not is_absent(dialer, A, (A, B, C))
+    assert dialer.seconds_since_transfer(A) == inf
 
 
 # ---- Repeated attempts

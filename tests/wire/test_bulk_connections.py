@@ -2,14 +2,14 @@
 
 import asyncio
 
-from shardkv.wire.rpc.dialer import BULK_SUFFIX, start_bulk_call_of
+from shardkv.wire.rpc.dialer import BULK_SUFFIX
 from shardkv.wire.rpc.stream import HAS_CONNECTION_QUOTA
 from tests.wire.founded_controllers import call, dialer_and_servers
 
 
 async def uses_second_connection(dialer, server) -> bool:
     reply = asyncio.get_running_loop().create_future()
-    start_bulk_call_of(dialer)(server.address, "echo", b"", 10.0, reply.set_result)
+    dialer.start_bulk_call(server.address, "echo", b"", 10.0, reply.set_result)
     uses_first = dialer._connections[server.address].has_calls
     assert isinstance(await reply, bytes)
     return not uses_first

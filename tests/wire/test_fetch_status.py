@@ -19,6 +19,7 @@ from shardkv.wire.calls import (
     reject,
 )
 from shardkv.wire.rpc.candidates import Candidate, interleaved
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import FIRST_CALL_RTTS, RETRY_SECONDS, StatusRejected, fetch_status, request_status
 from tests.sim.loop import run
 
@@ -28,7 +29,7 @@ STARTING = reject(Code.RETRY, USERS_NOT_LOADED)
 SENT, UNSENT = Unreachable("no reply"), Unreachable("no connection", was_sent=False)
 
 
-class Process:
+class Process(Dialer):
     """A dialer that gives or raises these replies in turn, each after `seconds`."""
 
     def __init__(self, *replies: bytes | Exception, seconds: float = 0.0, rtt: float = 0.0, ips=()) -> None:

@@ -15,6 +15,7 @@ from shardkv.process import secret_file
 from shardkv.process.secret_file import BadSecretFile, SecretFile, fresh_secret, read_secrets, write_secrets
 from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.rpc.dialer import Connection
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security import secret_rotation
 from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.sealing import unseal
@@ -26,8 +27,8 @@ from tests.sim.loop import run
 from tests.wire.streams import B, Server, run_scenario
 
 
-class Processes:
-    """See `wire.calls.Dialer`. A call arrives only if its sender proves a secret that the receiver accepts."""
+class Processes(Dialer):
+    """See `Dialer`. A call arrives only if its sender proves a secret that the receiver accepts."""
 
     def __init__(self, count: int) -> None:
         self.secrets = {f"p{n}:1": Secrets(["old"]) for n in range(count)}

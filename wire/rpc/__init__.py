@@ -4,6 +4,7 @@ Begin with `stream.py`, which has the format and what both ends share. A call pa
 
     retries.py          finds a group's leader, and repeats attempts with backoff
     attempts.py         one attempt, which times out only if it makes no progress
+    interface.py        `Dialer`, which the simulator and several wrappers implement too
     dialer.py           the client's end: dials on demand, and matches replies to calls
     server_stream.py    the server's end: authorizes each call, and passes it to the handler
 
@@ -25,6 +26,5 @@ Special cases:
     ready_connection.py     replies to a readiness or liveness probe
     abandoned_replicas.py   keeps a client from returning to the replicas that a recovery has abandoned
 
-`_optional_members.py` lists what a dialer may have besides `call` and `close`.
 `status.py`, `clock_poll.py` and `users_poll.py` are small calls that several packages need.
 """

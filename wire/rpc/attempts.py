@@ -21,10 +21,8 @@ import asyncio
 from collections.abc import Collection
 from math import inf
 
-from shardkv.wire.calls import Dialer, Unreachable
-from shardkv.wire.rpc._optional_members import is_connected as is_connected
-from shardkv.wire.rpc._optional_members import rtt_lookup_of
-from shardkv.wire.rpc._optional_members import seconds_since_transfer as seconds_since_transfer
+from shardkv.wire.calls import Unreachable
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.lookups import timeout_text, wait_for_lookup
 from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
 from shardkv.wire.util.tasks import cancel
@@ -42,9 +40,9 @@ class Stalled(Unreachable):
 
 def is_absent(dialer: Dialer, address: str, replicas: Collection[str]) -> bool:
     """Whether the dialer has no stream to `address`, although it has streams to a majority of `replicas`."""
-    if is_connected(dialer, address):
+    if dialer.is_connected(address):
         return False
-    connected = [replica for replica in replicas if is_connected(dialer, replica)]
+    connected = [replica for replica in replicas if dialer.is_connected(replica)]
     return 2 * len(connected) > len(replicas)
 
 
@@ -96,23 +94,23 @@ class _Watchdog:
 
     def _check_progress(self) -> None:
         """Interrupt the attempt if it has stalled, or check again when it first could have."""
-        rtt_to = rtt_lookup_of(self._dialer)
+        rtt_to = self._dialer.rtt
         limit = self._stall_seconds + rtt_to(self._address)
         age = self._loop.time() - self._began
-        stalled_for = min(age, seconds_since_transfer(self._dialer, self._address))
+        stalled_for = min(age, self._dialer.seconds_since_transfer(self._address))
         remaining = limit - stalled_for
         if remaining > TIMER_SLACK_SECONDS:
             self._stall_timer = self._loop.call_later(remaining, self._check_progress)
         else:
-            text = timeout_text(self._dialer, self._address, limit)
+            text = timeout_text(self._dialer.resolver, self._address, limit)
             self._interrupt(Stalled(f"{self._address}: {text}"))
 
     def _check_absence(self) -> None:
         """Interrupt the attempt if the replica is absent. The checks end once there is a stream to it."""
         if is_absent(self._dialer, self._address, self._replicas):
-            text = timeout_text(self._dialer, self._address)
+            text = timeout_text(self._dialer.resolver, self._address)
             self._interrupt(Unreachable(f"{self._address}: cannot connect: {text}"))
-        elif not is_connected(self._dialer, self._address):
+        elif not self._dialer.is_connected(self._address):
             self._absence_timer = self._loop.call_later(SKIP_SECONDS, self._check_absence)
 
     def _interrupt(self, error: Unreachable) -> None:

@@ -20,14 +20,27 @@ from enum import IntEnum, auto
 from itertools import chain, zip_longest
 from typing import Any, NamedTuple
 
-from shardkv.wire.rpc._optional_members import Candidate as Candidate
-from shardkv.wire.rpc._optional_members import candidates_of as candidates_of
-
 STAGGER_SECONDS = 0.1  # An attempt runs alone for this long, unless it fails sooner. This is the RFC's minimum.
 # After a failed handshake, the silent addresses get this long, plus twice the time that the failure took.
 GRACE_SECONDS = 0.5
 # One machine may have stale users or another secret, so a denial is final only if this many agree.
 MAX_DENIALS = 2
+
+
+class Candidate(str):
+    """A `host:port` that is dialled only at one of its IP addresses. The certificate must be for the host.
+
+    No text is ever parsed into one. A redirect could otherwise send the login for one server through a relay.
+    """
+
+    address: str
+    ip: str
+
+    def __new__(cls, address: str, ip: str) -> Candidate:
+        candidate = super().__new__(cls, f"{address} ({ip})")
+        candidate.address = address
+        candidate.ip = ip
+        return candidate
 
 
 def by_family(candidates: Collection[Candidate]) -> list[list[Candidate]]:

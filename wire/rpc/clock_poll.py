@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import struct
 
-from shardkv.wire.calls import Code, Dialer, ok_reply
+from shardkv.wire.calls import Code, ok_reply
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.util.address import host_of
 

@@ -33,15 +33,10 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.rpc import abandoned_replicas
 from shardkv.wire.rpc._message_size import reject_large_request
-from shardkv.wire.rpc._optional_members import RttLookup as RttLookup
-from shardkv.wire.rpc._optional_members import adopt_founding_of as adopt_founding_of
-from shardkv.wire.rpc._optional_members import rtt_lookup_of as rtt_lookup_of
-from shardkv.wire.rpc._optional_members import start_bulk_call_of as start_bulk_call_of
-from shardkv.wire.rpc._optional_members import start_call_of as start_call_of
-from shardkv.wire.rpc._optional_members import withdraw_unsent_of as withdraw_unsent_of
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, FoundingId, HandshakeRejected
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.lookups import lookup_failure, timeout_text
 from shardkv.wire.rpc.resolver import Resolver, resolve, shared_resolver
 from shardkv.wire.rpc.stream import (
@@ -427,7 +422,7 @@ class Connection:
                 stream.failure_reason = "its name has moved to another address"
                 stream.abort()
                 return
-            is_confirmed = not self._has_stale_ips or not lookup_failure(self, self.address)
+            is_confirmed = not self._has_stale_ips or not lookup_failure(self.resolver, self.address)
             await asyncio.sleep(LOOKUP_SECONDS)  # No other check starts while this task runs.
             if is_confirmed:
                 return
@@ -503,7 +498,7 @@ class Connection:
         if stream is not None and not stream.is_welcomed:
             for number in list(self._calls):
                 if stream.withdraw(number):
-                    text = f"{self.address}: cannot connect: {timeout_text(self, self.address)} yet"
+                    text = f"{self.address}: cannot connect: {timeout_text(self.resolver, self.address)} yet"
                     self.complete_call(number, Unreachable(text, was_sent=False))
 
     def _forget(self, number: int) -> ReplyCallback | None:
@@ -519,7 +514,7 @@ class Connection:
     def _time_out(self, number: int, timeout: float) -> None:
         stream = self._stream
         was_sent = not self._withdraw(number)
-        text = f"{self.address}: {timeout_text(self, self.address, timeout)}"
+        text = f"{self.address}: {timeout_text(self.resolver, self.address, timeout)}"
         self.complete_call(number, Unreachable(text, was_sent))
         if stream is not None and stream.keepalive.is_unresponsive(self._loop.time()):
             stream.abort()  # The peer ignores pings too, so let the next call dial again.
@@ -579,7 +574,7 @@ class Connection:
     def _describe_error(self, error: OSError | TimeoutError) -> str:
         """Describe a connection error that has no message of its own."""
         if isinstance(error, TimeoutError):
-            return timeout_text(self, self.address)
+            return timeout_text(self.resolver, self.address)
         tls = " during the TLS handshake: it may not use TLS" if self._tls is not None else ""
         return f"the other end closed the connection{tls}"
 
@@ -596,7 +591,7 @@ class Connection:
             async with asyncio.timeout(seconds):
                 await _refresh(self._tls)
                 ips = await self._look_up()
-                self._has_stale_ips = lookup_failure(self, self.address) is not None
+                self._has_stale_ips = lookup_failure(self.resolver, self.address) is not None
                 if len(ips) == 1:
                     await self._open_socket(stream, ips[0])
                 else:
@@ -675,7 +670,7 @@ class Connection:
     def _fail_over(self, stream: _ClientStream) -> None:
         """Fail the waiting calls while the attempt continues, unless it has just connected."""
         if not stream.is_connected:
-            self.on_broken(stream, f"cannot connect: {timeout_text(self, self.address)}")
+            self.on_broken(stream, f"cannot connect: {timeout_text(self.resolver, self.address)}")
 
     def on_connected(self, stream: _ClientStream) -> bool:
         """Handle a successful attempt. Returns whether its stream is used, since a later one may have won."""
@@ -809,7 +804,7 @@ class Connection:
 
     def _describe_stale_ips(self) -> str:
         """What to add to the reason of a failed dial, because its peer may be well at another address."""
-        failure = lookup_failure(self, self.address)
+        failure = lookup_failure(self.resolver, self.address)
         if failure is None or not self.resolver.has_addresses(host_of(self.address)):
             return ""
         return f" (at its last known address: {failure.text})"
@@ -837,10 +832,10 @@ async def _refresh(tls: Callable[[], ssl.SSLContext] | None) -> None:
 BULK_SUFFIX = " bulk"
 
 
-class TcpDialer:
+class TcpDialer(Dialer):
     """A `Dialer` for TCP, with one `Connection` for each address, and a second one for bulk calls."""
 
-    has_real_time = True  # See `_optional_members.has_real_time`.
+    has_real_time = has_blocking_streams = True
 
     def __init__(
         self,
@@ -860,7 +855,6 @@ class TcpDialer:
             self._tls = client_context_factory(tls)
         # The cluster id may be set after the first call, because every server accepts an empty one.
         self.cluster = cluster
-        self.lookup_seconds = 0.0  # See `lookups.wait_for_lookup`.
         self._connections: dict[str, Connection] = {}  # The key of a second connection ends in `BULK_SUFFIX`.
         self._with_quota: set[str] = set()  # The servers that limit the connections of our user.
         self._controller: tuple[int, int] | None = None  # The replica that has given the last current reply.
@@ -879,10 +873,7 @@ class TcpDialer:
         return clone
 
     def adopt_founding(self, address: str) -> None:
-        """From now on, use only the cluster of the server that has just replied at `address`.
-
-        The dialer keeps a founding id that it has, and gets none if that server reports none.
-        """
+        """The dialer keeps a founding id that it has, and gets none if that server reports none."""
         replied = self._connections.get(address)
         self._controller = None if replied is None else replied.connected_replica
         if not self.founding.value and replied is not None and replied.server_founding:
@@ -891,14 +882,13 @@ class TcpDialer:
                 connection.drop_foreign_stream()
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
-        """See `wire.calls.Dialer`. The known RTT is added to `timeout`."""
+        """The known RTT is added to `timeout`."""
         connection = self._connection(address)
         return await connection.call(method, payload, timeout + connection.rtt_seconds)
 
     def start_call(
         self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
     ) -> None:
-        """See `wire.calls.StartCall`."""
         self._connection(address).start_call(method, payload, timeout, done)
 
     def start_bulk_call(
@@ -923,22 +913,18 @@ class TcpDialer:
             connection.withdraw_unsent()
 
     def confirm_group(self, address: str, group: int) -> None:
-        """See `_optional_members.confirm_group`."""
         connection = self._connections.get(address)
         replica = None if connection is None else connection.connected_replica
         if connection is not None and replica is not None and replica[0] != group:
             connection.confirm_ip()
 
     def rtt(self, address: str) -> float:
-        """See `RttLookup`."""
         return self._connection(address).rtt()
 
     def is_connected(self, address: str) -> bool:
-        """See `_optional_members.ObservingDialer`."""
         return self._connection(address).is_connected()
 
     def seconds_since_transfer(self, address: str) -> float:
-        """See `_optional_members.ObservingDialer`."""
         return self._connection(address).seconds_since_transfer()
 
     def candidates(self, address: str) -> Sequence[Candidate]:
@@ -962,7 +948,7 @@ class TcpDialer:
                     address, handshake, context, connection.rtt_seconds, connection.ip
                 )
         except TimeoutError:
-            text = timeout_text(self, address)
+            text = timeout_text(self.resolver, address)
             raise Unreachable(f"{address}: cannot connect: {text}", was_sent=False) from None
 
     def _on_message(self, address: str, payload: bytes) -> None:
@@ -1016,7 +1002,6 @@ class TcpDialer:
             connection.log_in_again()
 
     async def disconnect_if_idle(self, address: str) -> None:
-        """Free the file descriptors for `address`, unless a call is using them. The next call dials again."""
         await asyncio.sleep(0)  # A call that has just been cancelled ends in the next loop iteration.
         connection = self._connections.get(address)
         if connection is not None and not connection.has_calls:

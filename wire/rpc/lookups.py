@@ -1,6 +1,6 @@
 """What the callers of a `Dialer` need of its `Resolver`: early lookups, waits for them, and their failures.
 
-A dialer that looks up names has the attribute `resolver`. With any other, these functions do nothing.
+With a dialer that looks up no names, these functions do nothing.
 """
 
 from __future__ import annotations
@@ -11,60 +11,56 @@ from contextlib import suppress
 from math import inf
 
 from shardkv.wire.calls import Unreachable
-from shardkv.wire.rpc._optional_members import confirm_group as confirm_group
-from shardkv.wire.rpc._optional_members import lookup_seconds_of
-from shardkv.wire.rpc._optional_members import resolver_of as resolver_of
 from shardkv.wire.rpc.candidates import Candidate
-from shardkv.wire.rpc.resolver import NO_REPLY, LookupFailure, is_ip_address
+from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.resolver import NO_REPLY, LookupFailure, Resolver, is_ip_address
 from shardkv.wire.util.address import host_of
 
 
-def prefetch(dialer: object, addresses: Iterable[str]) -> None:
+def prefetch(dialer: Dialer, addresses: Iterable[str]) -> None:
     """See `Resolver.prefetch`."""
-    resolver = resolver_of(dialer)
+    resolver = dialer.resolver
     if resolver is not None:
         resolver.prefetch(dict.fromkeys(map(host_of, addresses)))
 
 
-def needs_lookups(dialer: object, addresses: Iterable[str]) -> bool:
+def needs_lookups(dialer: Dialer, addresses: Iterable[str]) -> bool:
     """Whether the dialer would look up the host of any of these addresses."""
-    return resolver_of(dialer) is not None and not all(map(is_ip_address, map(host_of, addresses)))
+    return dialer.resolver is not None and not all(map(is_ip_address, map(host_of, addresses)))
 
 
-def lookup_failure(dialer: object, address: str) -> LookupFailure | None:
+def lookup_failure(resolver: Resolver | None, address: str) -> LookupFailure | None:
     """See `Resolver.failure`. With such a failure, a call without a reply says nothing about its peer."""
-    resolver = resolver_of(dialer)
     if resolver is None or isinstance(address, Candidate):
         return None
     return resolver.failure(host_of(address))
 
 
-def unanswered_lookup(dialer: object, addresses: Iterable[str]) -> str:
+def unanswered_lookup(dialer: Dialer, addresses: Iterable[str]) -> str:
     """Describe a failed lookup that leaves open whether one of these hosts exists. Empty if there is none."""
-    failures = (lookup_failure(dialer, address) for address in addresses)
+    failures = (lookup_failure(dialer.resolver, address) for address in addresses)
     return next((failure.text for failure in failures if failure and not failure.is_missing), "")
 
 
-def timeout_text(dialer: object, address: str, seconds: float | None = None) -> str:
+def timeout_text(resolver: Resolver | None, address: str, seconds: float | None = None) -> str:
     """The error text for a timeout of `seconds`. It blames the name server if no address could be dialled.
 
     It then leaves the time out, because a lookup outlasts the attempts that wait for it.
     """
-    resolver = resolver_of(dialer)
     is_unresolved = resolver is not None and not resolver.has_addresses(host_of(address))
-    if is_unresolved and lookup_failure(dialer, address):
+    if is_unresolved and lookup_failure(resolver, address):
         return NO_REPLY
     return "no reply" if seconds is None else f"no reply within {seconds:.3g} s"
 
 
-async def wait_for_lookup(dialer: object, address: str, deadline: float) -> None:
+async def wait_for_lookup(dialer: Dialer, address: str, deadline: float) -> None:
     """Wait for the first lookup of a host, if the dialer has `lookup_seconds` for that. Raises Unreachable.
 
     A command calls many processes only once, with a short timeout that detects a dead one. A slow lookup must
     not use that time up. Servers and clerks do not wait, because they repeat their calls. `deadline` is a time
     of the event loop.
     """
-    resolver, seconds = resolver_of(dialer), lookup_seconds_of(dialer)
+    resolver, seconds = dialer.resolver, dialer.lookup_seconds
     if resolver is None or not seconds or isinstance(address, Candidate):
         return
     host = host_of(address)

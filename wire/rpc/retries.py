@@ -23,8 +23,9 @@ from math import inf
 from random import Random
 from typing import NamedTuple
 
-from shardkv.wire.calls import Code, Dialer, Rejection, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Rejection, Unreachable, parse_reply
 from shardkv.wire.rpc.attempts import Stalled, attempt
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.lookups import prefetch
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.backoff import BackoffBounds, delay_after, with_jitter

@@ -25,7 +25,8 @@ from enum import IntEnum
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from shardkv.wire.calls import Code, Dialer, ok_reply, reject
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets

@@ -59,7 +59,7 @@ from shardkv.backup.stores.read_ahead import read_ahead
 from shardkv.backup.stores.store import Store
 from shardkv.raft.protocol.messages import Index, Term
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import format_time
 

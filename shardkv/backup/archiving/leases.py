@@ -23,7 +23,8 @@ from shardkv.backup.archiving.roster import Roster, Stage
 from shardkv.backup.history.archive import ArchivedGroup
 from shardkv.backup.source import MAX_INDEX, SourceLost, call_replica
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 
 # The interval between two renewals, and the timeout of their calls. Three times this must be well below

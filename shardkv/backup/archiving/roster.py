@@ -29,7 +29,8 @@ from shardkv.shardctrler.locating.whereabouts import partners_of
 from shardkv.shardctrler.machine import ANY_INCARNATION
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.shardctrler.shardctrler_pb2 import Claim
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, reachable
 

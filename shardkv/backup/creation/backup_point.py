@@ -28,7 +28,7 @@ from shardkv.backup.manifest import BackupError, first_error
 from shardkv.backup.source import SourceLost, wall_clocks
 from shardkv.raft.protocol.messages import Index
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 
 
 class NoCut(BackupError, kind="NoCut"):

@@ -49,8 +49,8 @@ from shardkv.backup.stores.store import Store
 from shardkv.observe.collecting.overview import fetch_overview
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.features import Feature
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.util.tasks import cancel_and_wait
 

@@ -20,8 +20,8 @@ from shardkv.backup.source import GroupView, SourceLost
 from shardkv.observe.collecting.consistency_check import DigestPolls, GroupCheck, ReplicaDigests
 from shardkv.state import layout
 from shardkv.state.digests import Digest, Digester, ShardRange
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.packed_pairs import PackedPairs
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
 
 # This many groups are read at a time, which bounds the memory, and the work that restarts can undo.

@@ -31,7 +31,7 @@ from shardkv.backup.source import (
 from shardkv.backup.stores.store import Store, log_entries
 from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.shardctrler.shard_map import Group
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 
 LOG_CHUNK_BYTES = 1 << 20  # A chunk of log entries ends once their data reaches this size.
 

@@ -59,7 +59,7 @@ from shardkv.backup.stores.store import Store, StoreFull, chunk_name
 from shardkv.observe.collecting.backup_times import report_backup
 from shardkv.raft.protocol.messages import Term
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.text import format_time
 
 # The store is read at least this often, because others may delete backups, and the clocks may be set.

@@ -38,7 +38,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.machine import EXPORT_FORMAT
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Login, Operator
 
 log = logging.getLogger(__name__)

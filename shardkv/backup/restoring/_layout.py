@@ -33,7 +33,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus, reachable
 from shardkv.wire.util.polling import Polls
 from shardkv.wire.util.tasks import run_each

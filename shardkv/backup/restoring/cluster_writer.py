@@ -40,9 +40,10 @@ from shardkv.state.values import HEADER_BYTES, has_header
 from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.engine import TableWriter
 from shardkv.storage.sst import SstWriter
-from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import ReplicaCaller, Retries
 from shardkv.wire.upgrades import RAISE_LEVEL
 from shardkv.wire.util.address import LeaderTracker

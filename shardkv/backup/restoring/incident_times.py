@@ -31,7 +31,8 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.locating.whereabouts import poll_groups
 from shardkv.shardctrler.shard_map import Config, Group
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.text import MAX_TIME_MS
 

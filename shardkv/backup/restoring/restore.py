@@ -63,10 +63,10 @@ from shardkv.state.txn.group_participants import GroupParticipants
 from shardkv.state.txn.participant import ParticipantState, decide
 from shardkv.state.values import value_in
 from shardkv.storage.scratch_database import ScratchDatabase
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.transactions import ParticipantList, ParticipantStatus, ResolveAction
 from shardkv.wire.kv.ttl import COARSE_MIN_MS, MAX_TTL_MS, pack_ttl_and_token
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.text import format_time
 
 

@@ -21,8 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
-from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.calls import Code
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import BackupStatus, ReplicaStatus

@@ -23,9 +23,10 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.state.digests import Digest, ShardRange
-from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.calls import Code
 from shardkv.wire.rpc.attempts import is_absent
-from shardkv.wire.rpc.candidates import Candidate, candidates_of
+from shardkv.wire.rpc.candidates import Candidate
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller, Retries
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.bounded_json import parse_json
@@ -370,7 +371,7 @@ async def check_controllers(
         if common or loop.time() - began > stall_timeout:
             break
         if not seen:  # A name may have led to a machine that knows no live controller.
-            members = [*addresses, *(each for address in addresses for each in candidates_of(dialer, address))]
+            members = [*addresses, *(each for address in addresses for each in dialer.candidates(address))]
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
     if not seen:
         raise CheckNotStarted("; ".join(reasons.values()))

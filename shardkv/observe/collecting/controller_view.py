@@ -21,7 +21,7 @@ from shardkv.observe.collecting.overview import (
 )
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import Statuses, leader_among, reachable
 from shardkv.wire.util.document import Json

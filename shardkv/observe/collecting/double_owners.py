@@ -21,8 +21,9 @@ from shardkv.observe.collecting.fan_out import FanOut
 from shardkv.observe.collecting.group_statuses import gather_statuses
 from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS, Overview
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId, inside
-from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES
 from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, Span, Statuses, leader_among, reachable
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, run_in_steps

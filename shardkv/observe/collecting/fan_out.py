@@ -14,8 +14,7 @@ import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from shardkv.wire.calls import Dialer
-from shardkv.wire.rpc._optional_members import disconnect_if_idle_of
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.platform import open_file_limit
 
 BURST_CALLS = 32  # This many calls begin at once, so a small cluster has no delay.
@@ -29,7 +28,7 @@ class FanOut:
     """Admits the calls of one round in the order of their arrival."""
 
     def __init__(self, dialer: Dialer) -> None:
-        self._disconnect = disconnect_if_idle_of(dialer)
+        self._disconnect = dialer.disconnect_if_idle
         self._max_connections = int(DESCRIPTOR_FRACTION * open_file_limit())
         self._slots = asyncio.Semaphore(self._max_connections)  # These are for connections that do not stay.
         self._queue = asyncio.Lock()
@@ -44,7 +43,7 @@ class FanOut:
                 self._admitted += len(addresses)
                 if self._admitted > BURST_CALLS:
                     await asyncio.sleep(STAGGER_SECONDS)
-                if self._disconnect is not None and self._admitted > self._max_connections:
+                if self._admitted > self._max_connections:
                     for _ in range(min(len(addresses), self._max_connections)):
                         await cleanup.enter_async_context(self._slots)
                     for address in addresses:

@@ -9,8 +9,9 @@ from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS, Overview
 from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import Statuses, reachable
 

@@ -7,7 +7,8 @@ from pathlib import PurePosixPath
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import RUNNING, directory_name
-from shardkv.wire.calls import Dialer, Reason, Rejection
+from shardkv.wire.calls import Reason, Rejection
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import HostedReplica, NodeReport
 from shardkv.wire.util.address import split_address

@@ -28,8 +28,8 @@ from shardkv.observe.collecting.overview import (
 from shardkv.shardctrler.client import ATTEMPT_SECONDS, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, SUPERVISORS
 from shardkv.shardctrler.shard_map import Config, Gid
-from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer, Reason, Rejection
-from shardkv.wire.rpc.candidates import candidates_of
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Reason, Rejection
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import NodeReport, reachable
 
@@ -110,7 +110,7 @@ class _Crawl:
         # If no node lists any, each address of unknown kind that is not a controller's counts as a node.
         expected = listed or self._unknown.keys() - overview.controllers.keys()
         for address in sorted(expected):
-            if not candidates_of(self._dialer, address):  # A name for several machines is not a node.
+            if not self._dialer.candidates(address):  # A name for several machines is not a node.
                 reports.setdefault(address, None)
         for address, report in list(reports.items()):
             is_empty = report and not report.nodes and not report.is_member
@@ -147,7 +147,7 @@ class _Crawl:
         status = await fetch_status(
             self._dialer, address, "ctl.status", self._timeout, rejections=rejections, redirects=redirects
         )
-        self._visit(SUPERVISORS, candidates_of(self._dialer, address), self._visit_any)
+        self._visit(SUPERVISORS, self._dialer.candidates(address), self._visit_any)
         if status:
             self._visit(CONTROLLERS, [address], self._visit_replica)
             return

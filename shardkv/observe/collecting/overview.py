@@ -34,9 +34,9 @@ from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes_pb2 import Node, NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
-from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer, Rejection
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Rejection
 from shardkv.wire.kv.key_ranges import KeyRanges
-from shardkv.wire.rpc.candidates import candidates_of
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.lookups import lookup_failure
 from shardkv.wire.rpc.resolver import LookupFailure
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS, fetch_status
@@ -446,7 +446,7 @@ async def _add_other_controllers(
     known: Statuses, redirects: dict[str, str], dialer: Dialer, timeout: float, rejections: dict[str, Rejection]
 ) -> None:
     """Make `known` match the membership, since a user may name one controller, a removed one, or a node."""
-    candidates = [each for address in known for each in candidates_of(dialer, address)]
+    candidates = [each for address in known for each in dialer.candidates(address)]
     for address in redirects:
         known.pop(address, None)
     known |= await _fetch_controllers(dialer, sorted({*redirects.values()} - {*known}), timeout, rejections)
@@ -525,7 +525,7 @@ def add_lookup_failures(overview: Overview, dialer: Dialer) -> None:
     silent = [address for replicas in groups for address, status in replicas.items() if status is None]
     silent += [address for address, report in overview.reports.items() if report is None]
     for address in silent:
-        failure = lookup_failure(dialer, address)
+        failure = lookup_failure(dialer.resolver, address)
         if failure and address not in overview.rejections:
             overview.lookup_failures[address] = failure
 

@@ -24,7 +24,8 @@ from shardkv.shardctrler.nodes.retention import (
 )
 from shardkv.shardctrler.nodes_pb2 import GroupReport
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import LEASE_SECONDS, Statuses, documents, leader_among, reachable
 from shardkv.wire.util.text import plural
 

@@ -19,7 +19,8 @@ from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.calls import Code
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import CallResult, call_once
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,8 @@ from shardkv.shardctrler.nodes.state import changed
 from shardkv.shardctrler.nodes_pb2 import Node, NodeChange
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
-from shardkv.wire.calls import Code, Dialer, parse_reply
+from shardkv.wire.calls import Code, parse_reply
+from shardkv.wire.rpc.interface import Dialer
 
 log = logging.getLogger(__name__)
 

@@ -30,7 +30,7 @@ from shardkv.process.serving.wiring import build_group_server
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.server_stream import timed_batches
 from shardkv.wire.security.auth import AssertedLogin, Login
 

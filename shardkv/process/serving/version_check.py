@@ -17,10 +17,11 @@ from shardkv.process.options import CONTROLLER_GROUP, ProcessOptions
 from shardkv.raft.interfaces import Directory
 from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer, HandshakeFailed, Unreachable
+from shardkv.wire.calls import WITHOUT_SIZES, HandshakeFailed, Unreachable
 from shardkv.wire.kv import features
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import FoundingId
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.secrets import Secrets

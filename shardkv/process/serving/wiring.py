@@ -45,8 +45,8 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.database import RocksOptions
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.files import sync_directory
 
 Server = ControllerServer | GroupServer

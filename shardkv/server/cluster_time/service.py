@@ -18,8 +18,8 @@ from shardkv.server.cluster_time.voted_clock import AGREEMENT_MS, Reading, Voted
 from shardkv.server.service import CallHandler, Service
 from shardkv.state.entry_time import latest_time_ms, starts_cluster_time
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.clock_poll import CLOCK_POLL, machine_of, read_clock, reply_to_clock_poll
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.backoff import next_delay
 from shardkv.wire.util.tasks import cancel
 

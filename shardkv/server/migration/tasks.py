@@ -45,8 +45,8 @@ from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
-from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import Arrival, RecoveryStatus, ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.steps import run_in_steps

@@ -51,9 +51,10 @@ from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import START, ShardDescriptor, State
 from shardkv.state.projection import Projection
-from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.calls import Code
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.status import RecoveryStatus, ReplicaStatus, Span
 from shardkv.wire.util.backoff import next_delay

@@ -8,7 +8,8 @@ from math import inf
 from shardkv.raft.replica import Replica
 from shardkv.server.space import TIMEOUT_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus
 

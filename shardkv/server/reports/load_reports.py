@@ -38,8 +38,8 @@ from shardkv.state.shard_load import MAX_KEY_BYTES, ShardWork
 from shardkv.state.values import value_in
 from shardkv.storage.engine import Engine, is_known_empty
 from shardkv.storage.tombstones import TooManyTombstones
-from shardkv.wire.calls import Dialer, ok_reply
-from shardkv.wire.rpc.dialer import start_call_of
+from shardkv.wire.calls import ok_reply
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 
@@ -172,7 +172,7 @@ class LoadReporter(Service):
         # Below that level, the leader may be of 0.17, and would log the call as denied. Delete in 0.19.
         if leader and self._machine.has_cluster_time:
             payload = report.SerializeToString()
-            start_call_of(self._dialer)(leader, "shard.reads", payload, CALL_SECONDS, lambda reply: None)
+            self._dialer.start_call(leader, "shard.reads", payload, CALL_SECONDS, lambda reply: None)
 
     async def _report_forever(self) -> None:
         loop = asyncio.get_running_loop()

@@ -8,10 +8,10 @@ from shardkv.raft.replica import Replica
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.writes.reservations import MAX_RETRY_SECONDS, Waiters
 from shardkv.server.writes.turns import Turns
-from shardkv.wire.calls import Dialer, ok_reply
+from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import reservations
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.rpc.dialer import start_call_of
+from shardkv.wire.rpc.interface import Dialer
 
 
 class ContentionService(Service):
@@ -39,5 +39,5 @@ def report_waiters(replica: Replica, dialer: Dialer, payload: bytes) -> None:
     """Report blocked reads to the leader. If the report fails, the read's next retry causes another."""
     if replica.is_leader or not replica.leader_address:
         return
-    start_call = start_call_of(dialer)
+    start_call = dialer.start_call
     start_call(replica.leader_address, "shard.waiters", payload, MAX_RETRY_SECONDS, lambda reply: None)

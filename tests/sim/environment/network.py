@@ -35,6 +35,7 @@ from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, R
 from shardkv.wire.rpc._message_size import reject_large_request, sendable_reply
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.fairness import CONNECTION
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
@@ -348,13 +349,13 @@ class SimNetwork:
         )
 
     def is_connected(self, source: str, target: str) -> bool:
-        """See `ObservingDialer`. A stream to a silent process lasts until a call on it fails."""
+        """See `Dialer`. A stream to a silent process lasts until a call on it fails."""
         if target not in self._processes or not self.may_connect(source, target):
             return False
         return (source, target) in self._streams or not self._is_silent(source, target)
 
     def seconds_since_transfer(self, source: str, target: str) -> float:
-        """See `ObservingDialer`."""
+        """See `Dialer`."""
         ends_at = max(self._transfer_ends_at.get(link, -inf) for link in ((source, target), (target, source)))
         return max(0.0, world_time() - ends_at)
 
@@ -501,8 +502,10 @@ class _CallWithoutTask:
         return None
 
 
-class SimDialer:
+class SimDialer(Dialer):
     """The `Dialer` of one simulated process."""
+
+    resolver = None
 
     def __init__(self, network: SimNetwork, address: str, host: Host | None = None) -> None:
         self._network, self._address, self.host = network, address, host

@@ -4,7 +4,6 @@ import asyncio
 from random import Random
 
 from shardkv.wire.calls import Unreachable
-from shardkv.wire.rpc.dialer import start_call_of
 from tests.sim import loop
 from tests.sim.environment.network import IS_BULK, NetworkFaults, SimDialer, SimNetwork
 from tests.sim.loop import Host, world_time
@@ -30,7 +29,7 @@ def with_echo_server(scenario):
 @with_echo_server
 async def test_the_request_leaves_at_once_and_without_a_task(network, dialer):
     tasks, replies = asyncio.all_tasks(), asyncio.Queue()
-    start_call_of(dialer)("server:1", "echo", b"0", 1.0, replies.put_nowait)
+    dialer.start_call("server:1", "echo", b"0", 1.0, replies.put_nowait)
     assert asyncio.all_tasks() == tasks
     dialer.host.alive = False  # This would stop a request that had not left yet.
     assert await replies.get() == b"0" and world_time() == 2 * ONE_WAY_SECONDS

@@ -15,7 +15,8 @@ from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
 from shardkv.client.operations import DETACHED, WRITE_TRAFFIC, OperationFactory
 from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result, Route
 from shardkv.client.transport.options import DirectOptions
-from shardkv.wire.calls import Dialer, Unreachable
+from shardkv.wire.calls import Unreachable
+from shardkv.wire.rpc.interface import Dialer
 from tests.sim.workloads.mixed import Workload
 from tests.sim.workloads.pipelines import Pipelines
 from tests.sim.world import World
