@@ -1,7 +1,7 @@
 # This one image runs every process and every command: docker run … node …
 # Builds are reproducible: a digest pins the base image, and `deploy/requirements.txt` pins each package by hash.
-# `docker buildx imagetools inspect python:3.12.13-slim-bookworm` shows the digest.
-ARG PYTHON=docker.io/library/python:3.12.13-slim-bookworm@sha256:d50fb7611f86d04a3b0471b46d7557818d88983fc3136726336b2a4c657aa30b
+# `docker buildx imagetools inspect python:3.14.7-slim-bookworm` shows the digest.
+ARG PYTHON=docker.io/library/python:3.14.7-slim-bookworm@sha256:9ab8d9c8514b44f90cf0029dd42fdd7e9e211e639c8b995304cc04568dee900f
 # A read-only container cannot cache bytecode, so each probe would compile whatever the image has left uncompiled.
 # The base image has no bytecode. Ours is validated by hash, because some builders round the times of files.
 ARG COMPILE="python3 -m compileall -q -f -j 0 --invalidation-mode checked-hash"

@@ -2,15 +2,15 @@
 # that begins with `## `. A line that begins with `### ` is a heading of that list.
 
 # Given these arguments, a Python exits with 0 if the servers can run on it.
-IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'
+IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))'
 # The default is the first of these that is supported. If none is, CHECK_PYTHON rejects python3.
 # An existing environment comes first, because its packages were installed for its own interpreter.
-PYTHON ?= $(shell for each in $(BIN)/python python3 python3.14 python3.13 python3.12 python3.11; do \
+PYTHON ?= $(shell for each in $(BIN)/python python3 python3.14; do \
   if $$each $(IS_SUPPORTED) >/dev/null 2>&1; then echo $$each; exit; fi; done; echo python3)
 CHECK_PYTHON = $(PYTHON) $(IS_SUPPORTED) || { \
-  echo "shardkv needs Python 3.11 to 3.14, and $(PYTHON) is not one of these."; \
-  echo "The code uses features of 3.11, and RocksDB's binding has no wheel for 3.15 or later."; \
-  echo "Name a supported version with PYTHON=. For example, get one with micromamba:"; \
+  echo "shardkv's servers need Python 3.14, and $(PYTHON) is another version."; \
+  echo "The code uses features of 3.14, and RocksDB's binding has no wheel for 3.15 or later."; \
+  echo "Name that version with PYTHON=. For example, get one with micromamba:"; \
   echo "  micromamba create -y -p ~/python3.14 -c conda-forge python=3.14"; \
   echo "  make $(or $(MAKECMDGOALS),up) PYTHON=~/python3.14/bin/python"; \
   exit 1; } >&2
@@ -107,7 +107,7 @@ $(VENV)/.done: $(VENV)/.quick
 	$(PIP) --no-compile --no-deps --requirement requirements/dev.txt
 	touch $@
 
-COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.11 --upgrade --no-annotate \
+COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.14 --upgrade --no-annotate \
   --custom-compile-command "make pins"
 ## Pin the newest versions that pyproject.toml allows, in requirements/.
 # The pins cover every supported Python and platform.
@@ -230,14 +230,14 @@ versions:
 versions-lowest:
 	.ci/versions lowest build/lowest $(PYTHON)
 
-## Test with the newest dependencies on the newest Python.
+## Test with the newest versions of all dependencies.
 versions-newest:
-	.ci/versions newest build/newest
+	.ci/versions newest build/newest $(PYTHON)
 
 ## Download and compile in advance what versions-newest needs.
 # It may run beside any other target.
 prepare-versions:
-	.ci/versions --prepare newest build/newest
+	.ci/versions --prepare newest build/newest $(PYTHON)
 
 ## Build the image, and test docs/containers.md on a Kubernetes control plane.
 # It needs root and micromamba, and installs the rest. PROCEDURE=majority runs only the tests with that word in

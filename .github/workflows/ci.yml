@@ -26,27 +26,22 @@ jobs:
           fetch-depth: 0 # The upgrade tests take the earlier releases from the history.
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # Root installs the tools, and makes network namespaces and loop devices.
       - run: sudo git config --system --add safe.directory "$PWD"
       - run: sudo --preserve-env env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run ${{ matrix.targets }}
-  pythons:
-    strategy:
-      matrix:
-        python: ["3.12", "3.13", "3.14"]
+  client: # Only the client and the commands run on the newest Python.
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
-      - run: make unit venv
-      - run: .venv/bin/python -m pytest -n 4 --hypothesis-profile quick -m "costly and not (processes or more_cases)"
-      - run: .venv/bin/python -m pytest -n 2 -m versions
-      - run: .venv/bin/python -m pytest tests/cli/test_package.py # This builds the wheel and installs it.
+          python-version: |
+            3.15
+            3.14
+      - run: make venv
+      - run: SHARDKV_PYTHONS=python3.15 .venv/bin/python -m pytest tests/cli/test_package.py
   macos:
     runs-on: macos-14
     timeout-minutes: 15
@@ -54,7 +49,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install ".[server]"
       - run: python tests/platforms/tour.py cluster
   windows: # Servers do not run on Windows, so this job has no cluster.
@@ -64,6 +59,6 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: python -m pip install ".[cli,fast]"
       - run: python tests/platforms/tour.py offline

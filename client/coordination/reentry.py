@@ -70,7 +70,6 @@ def _is_entering_block(frame: FrameType) -> bool:
     offsets = range(frame.f_lasti, max(-1, frame.f_lasti - 32), -2)
     recent = [(opname[code[at]], code[at + 1]) for at in offsets if opname[code[at]] != "CACHE"] + [("", 0)] * 2
     return (
-        recent[0][0] == "BEFORE_WITH"  # Python 3.11 to 3.13 enter a block with this instruction.
-        or recent[1][0] == "LOAD_SPECIAL"  # Later versions load `__enter__`, and then call it.
+        recent[1][0] == "LOAD_SPECIAL"  # Python loads `__enter__`, and then calls it.
         or ("GET_AWAITABLE", 1) in recent[:4]  # The argument 1 marks the result of `__aenter__`.
     )

@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, cast
+from typing import TypeVar, TYPE_CHECKING, Any, Generic, NoReturn, Self, cast
 
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, DecodeError, ShardKVError
 from shardkv.client.namespace.translation import Translator
@@ -27,14 +27,7 @@ from shardkv.client.watches.manager import ResumePoint, WatchBuffer, decode_toke
 from shardkv.client.watches.manager import Synced as Synced
 from shardkv.wire.util import platform
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    E_co = TypeVar("E_co", covariant=True, default=Change | Reset)
-else:
-    from typing import TypeVar
-
-    E_co = TypeVar("E_co", covariant=True)
+E_co = TypeVar("E_co", covariant=True, default=Change | Reset)
 
 
 class EventFeed(Feed):

@@ -6,17 +6,15 @@ It needs only read commands. In particular it does not use MULTI, which a read-o
 from __future__ import annotations
 
 import re
-import ssl
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from inspect import signature
 from itertools import count
 from typing import Any
 from urllib.parse import urlsplit
 
 from redis import ConnectionPool, Redis, RedisCluster
 from redis.backoff import NoBackoff
-from redis.connection import SSLConnection, parse_url
+from redis.connection import parse_url
 from redis.exceptions import (
     AskError,
     NoPermissionError,
@@ -39,7 +37,6 @@ READ_ATTEMPTS = 3
 NO_TTL, NO_KEY = -1, -2  # Replies of PTTL.
 # The URL may override these. RESP2 works with every version of Redis.
 DEFAULT_OPTIONS = {"socket_timeout": 30.0, "socket_connect_timeout": 30.0, "protocol": 2}
-VERIFY_FLAGS = "ssl_include_verify_flags"  # redis-py has this option from version 7 on.
 URL_FORMS = (
     "--from takes redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://… for TLS, or unix:///PATH; "
     "in the password, write / as %2F, # as %23, ? as %3F and @ as %40"
@@ -68,9 +65,6 @@ def _parse(url: str) -> dict[str, Any]:
     if has_bad_path or "@" in parts.query + parts.fragment:
         raise RedisFailure(URL_FORMS)
     options.pop("decode_responses", None)  # An application's URL may have it, but a copy needs the bytes.
-    if parts.scheme == "rediss" and VERIFY_FLAGS in signature(SSLConnection).parameters:
-        # An intermediate CA may then be the trust anchor, which is Python's default only from 3.13 on.
-        options[VERIFY_FLAGS] = [*options.get(VERIFY_FLAGS, ()), ssl.VERIFY_X509_PARTIAL_CHAIN]
     return DEFAULT_OPTIONS | options
 
 

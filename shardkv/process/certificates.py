@@ -184,7 +184,7 @@ def _name(name: str) -> x509.Name:
 
 
 def _builder(subject: x509.Name, key: Any, issuer_name: x509.Name, authority: Any, days: int) -> Any:
-    """Start a certificate with the subject and authority key identifiers, which Python requires since 3.13."""
+    """Start a certificate with the subject and authority key identifiers, which Python requires."""
     now = datetime.datetime.now(datetime.UTC)
     issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
     return (

@@ -156,7 +156,7 @@ def test_an_intermediate_ca_can_be_the_trust_anchor(tmp_path: Path) -> None:
     (tmp_path / "sibling.pem").write_bytes(sibling.pem)
     options = ["--tls-port", secure, "--tls-auth-clients", "no"]
     with redis_server(*options, "--tls-cert-file", tls.cert, "--tls-key-file", tls.key):
-        # These certificates lack the key identifiers that Python demands from 3.13 on.
+        # These certificates lack the key identifiers that Python demands.
         url = f"rediss://127.0.0.1:{secure}?ssl_exclude_verify_flags=VERIFY_X509_STRICT&ssl_ca_certs={tmp_path}"
         assert copy(f"{url}/ours.pem") == copy(f"{url}/ca.pem") == {}
         with pytest.raises(RedisFailure, match="certificate verify failed"):

@@ -76,8 +76,6 @@ def controller(cluster):
 def test_a_program_with_an_open_clerk_exits_with_its_own_status(controller, mode):
     if mode == "gevent":
         pytest.importorskip("gevent")
-    if mode == "first use at exit" and sys.version_info >= (3, 12):
-        pytest.skip("not applicable: Python 3.12 and later may refuse to start a thread at exit")
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", PROGRAM, mode, controller]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout, done.stderr) == (7, "1\n", "")

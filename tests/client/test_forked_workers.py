@@ -187,7 +187,7 @@ def test_a_clerk_survives_a_fork(controller: str, scenario: str, loop: str) -> N
     code = COMMON + textwrap.dedent(SCENARIOS[scenario])
     if loop == "asyncio":
         code = "import sys; sys.modules['uvloop'] = None" + code
-    quietly = ["-W", "ignore:This process:DeprecationWarning"]  # Python 3.12 warns of a fork with threads.
+    quietly = ["-W", "ignore:This process:DeprecationWarning"]  # Python warns of a fork with threads.
     command = [sys.executable, *quietly, "-c", code, controller, f"{scenario} with {loop}"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")

@@ -119,7 +119,7 @@ SCENARIOS = {
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_a_forked_child_keeps_running(scenario: str) -> None:
     code = COMMON + textwrap.dedent(SCENARIOS[scenario])
-    # From 3.12 on, Python warns of a fork in a process with threads.
+    # Python warns of a fork in a process with threads.
     quietly = [
         "-W",
         "ignore:This process:DeprecationWarning",

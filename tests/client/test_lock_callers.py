@@ -21,7 +21,7 @@ async def directly(work):
 
 
 async def in_a_task(work):
-    """Await `work` as `gather` does, and as `wait_for` does on Python 3.11."""
+    """Await `work` as `gather` does."""
     await asyncio.create_task(work)
 
 

@@ -43,12 +43,11 @@ def make(checkout, pythons, *arguments):
 @pytest.mark.parametrize(
     ("pythons", "arguments", "chosen"),
     [
-        ({"python3": 11, "python3.14": 14}, [], 11),
         ({"python3": 14}, [], 14),
-        ({"python3": 15, "python3.15": 15, "python3.13": 13, "python3.12": 12}, [], 13),
-        ({"python3": 10, "python3.11": 11}, [], 11),
+        ({"python3": 15, "python3.15": 15, "python3.14": 14}, [], 14),
+        ({"python3": 13, "python3.14": 14}, [], 14),
         ({"python3.14": 14}, [], 14),
-        ({"python3": 14, "mine": 12}, ["PYTHON=mine"], 12),
+        ({"python3": 15, "mine": 14}, ["PYTHON=mine"], 14),
     ],
 )
 def test_a_supported_python_creates_the_environment(tmp_path, pythons, arguments, chosen):
@@ -59,7 +58,7 @@ def test_a_supported_python_creates_the_environment(tmp_path, pythons, arguments
     ("pythons", "arguments"),
     [
         ({"python3": 15}, []),
-        ({"python3": 10}, []),
+        ({"python3": 13}, []),
         ({}, []),
         ({"python3": 15}, ["pins"]),
         ({"python3": 14, "mine": 15}, ["PYTHON=mine"]),
@@ -67,7 +66,7 @@ def test_a_supported_python_creates_the_environment(tmp_path, pythons, arguments
 )
 def test_without_one_make_names_the_versions_and_creates_nothing(tmp_path, pythons, arguments):
     output = make(tmp_path, pythons, *arguments)
-    assert "needs Python 3.11 to 3.14" in output and "RocksDB" in output and "created by" not in output
+    assert "need Python 3.14" in output and "RocksDB" in output and "created by" not in output
 
 
 @pytest.mark.parametrize("arguments", [[], ["up"]])
@@ -77,23 +76,19 @@ def test_make_advises_the_commands_of_the_manual_for_getting_a_python(tmp_path, 
     assert f"```text\n{create}\n{run}\n```" in (ROOT / "docs/install.md").read_text()
 
 
-@pytest.mark.parametrize(("minor", "left"), [(15, {"pip"}), (12, {"pip", "python", "python3", "python3.12"})])
+@pytest.mark.parametrize(("minor", "left"), [(15, {"pip"}), (14, {"pip", "python", "python3", "python3.14"})])
 def test_an_environment_loses_only_an_interpreter_that_is_not_supported(tmp_path, minor, left):
     for name in ("pip", "python", "python3", f"python3.{minor}"):
         add_python(tmp_path / ".venv/bin" / name, minor)
-    assert "created by 3.12" in make(tmp_path, {"python3": 12})
+    assert "created by 3.14" in make(tmp_path, {"python3": 14})
     assert set(os.listdir(tmp_path / ".venv/bin")) == left
 
 
-@pytest.mark.parametrize(
-    ("pythons", "arguments", "chosen"),
-    [({"python3": 11}, [], 13), ({"python3": 15}, [], 13), ({"python3": 11}, ["PYTHON=python3"], 11)],
-)
 @pytest.mark.parametrize("is_link", [False, True])
-def test_an_existing_environment_supplies_the_default_python(tmp_path, pythons, arguments, chosen, is_link):
-    add_python(own := tmp_path / ".venv/bin/python", 13)
+def test_an_existing_environment_supplies_the_default_python(tmp_path, is_link):
+    add_python(own := tmp_path / ".venv/bin/python", 14)
     if is_link:
         own.symlink_to(own.rename(tmp_path / "elsewhere"))
-    output = make(tmp_path, pythons, *arguments)
-    assert f"created by 3.{chosen}" in output
-    assert ("-m pip" in output) == (chosen == 13 and not is_link)  # A copy is not asked to replace itself.
+    output = make(tmp_path, {"python3": 15})
+    assert "created by 3.14" in output
+    assert ("-m pip" in output) == (not is_link)  # A copy is not asked to replace itself.

@@ -39,7 +39,7 @@ def test_an_extra_that_cannot_be_installed_is_not_advised(extra, minor, monkeypa
         patch.setattr(sys, "version_info", (3, minor, 0))
         advice = install_advice(extra)
     needs_other_python = minor == 15 and extra in ("server", "web", "backup")
-    assert ("Python 3.11 to 3.14" in advice and "docs/install.md" in advice) == needs_other_python
+    assert ("Python 3.14" in advice and "docs/install.md" in advice) == needs_other_python
     assert ("pip install" in advice) != needs_other_python
 
 

@@ -1,6 +1,6 @@
 """X.509 path building: finds the CAs on which a certificate depends. It needs the package `cryptography`.
 
-Python's `ssl` reveals a verified chain only since 3.13, and none for a certificate that has expired. This file
+Python's `ssl` reveals only a verified chain, and so none for a certificate that has expired. This file
 checks only names and signatures. Whether a chain is acceptable is up to OpenSSL (`certificate_checks.py`).
 """
 

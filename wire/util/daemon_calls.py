@@ -72,7 +72,7 @@ def start_daemon(function: Callable[[], None]) -> None:
     start_thread = unpatched("_thread", "start_new_thread", _thread.start_new_thread)
     try:
         start_thread(function, ())
-    except RuntimeError:  # Python 3.12 starts no thread while `atexit` functions run.
+    except RuntimeError:  # Python starts no thread once it is finalizing.
         function()
 
 

@@ -26,7 +26,7 @@ def install_advice(extra: str) -> str:
     """
     if extra in _SERVER_EXTRAS and sys.version_info >= _FIRST_UNSUPPORTED_PYTHON:
         return (
-            f"install the extra [{extra}] on Python 3.11 to 3.14, because RocksDB's binding has no wheel for "
+            f"install the extra [{extra}] on Python 3.14, because RocksDB's binding has no wheel for "
             "later versions. docs/install.md shows how to get such a Python"
         )
     command = f"{_quoted(sys.executable)} -m pip install {_quoted(f'.[{extra}]')}"

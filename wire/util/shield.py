@@ -11,7 +11,7 @@ T = TypeVar("T")
 async def shielded(work: asyncio.Future[T]) -> T:
     """Await `work` without cancelling it if this caller is cancelled.
 
-    From Python 3.14 on, `asyncio.shield` reports a later error of the work as a bug if its caller was
+    `asyncio.shield` reports a later error of the work as a bug if its caller was
     cancelled. This function does not. It is on a hot path, and runs per read frame.
     """
     finished = asyncio.get_running_loop().create_future()
