@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from shardkv.client.errors import OutcomeUnknown
 from shardkv.client.requests import DEFAULT_TIMEOUT, check_controllers, check_default_timeout
@@ -24,7 +24,6 @@ from shardkv.wire.security.tls_contexts import Tls
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.text_files import UnreadableText, read_entries, read_text
 
-T = TypeVar("T")
 SCHEME = "shardkv://"
 TLS_FILES = ("cert", "key", "ca", "crl")
 OPTIONS = ("timeout", *(f"tls_{name}" for name in TLS_FILES), "user", "token_file", "secret_file")
@@ -217,7 +216,7 @@ def _operator(path: str) -> Operator:
         raise ValueError(f"{path!r}: {error}") from None
 
 
-def _read_file(read: Callable[[str, int], T], path: str) -> T:
+def _read_file[T](read: Callable[[str, int], T], path: str) -> T:
     try:
         return read(path, MAX_FILE_BYTES)
     except UnreadableText as error:

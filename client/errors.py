@@ -44,7 +44,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.wire.calls import Reason, Rejection
 from shardkv.wire.kv.frames import DELETE_RANGE, GET, RANGE, RANGE_BACK, SCAN_OP, Status
@@ -93,17 +93,14 @@ def _again(
     return error
 
 
-_Error = TypeVar("_Error", bound=ShardKVError)
-
-
-def with_reason(error: _Error, reason: Reason) -> _Error:
+def with_reason[Error: ShardKVError](error: Error, reason: Reason) -> Error:
     """Record the cause of the rejection in the error, and return the error."""
     if reason is not Reason.OTHER:
         error._reason = reason
     return error
 
 
-def with_certificate_reason(error: _Error, last_failure: object) -> _Error:
+def with_certificate_reason[Error: ShardKVError](error: Error, last_failure: object) -> Error:
     """Record in a timeout whether a server has rejected our certificate, and return the error.
 
     `last_failure` is what the error's message quotes. It has a `reason` if it is a `Rejection` or a

@@ -242,7 +242,7 @@ class LimitLearner:
         timeout = deadline - self._loop.time()
         try:
             status = await request_status(self._dialer, address, "kv.status", timeout, WITHOUT_SIZES, deadline)
-        except (Unreachable, ValueError):
+        except Unreachable, ValueError:
             return None
         limits = status.limits
         return Limits(limits.key_bytes, limits.value_bytes, limits.frame_bytes) if limits else DEFAULT_LIMITS

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from typing import Generic, TypeVar
 
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.kv.transactions import Span
-
-T = TypeVar("T")
 
 
 def _overlap(left: Span, right: Span) -> bool:
     return inside(left[0], *right) or inside(right[0], *left)
 
 
-class SpanIndex(Generic[T]):
+class SpanIndex[T]:
     """Items by their ranges. Ranges are mostly equal or disjoint, and only the others are searched linearly."""
 
     def __init__(self) -> None:

@@ -20,16 +20,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Generic, TypeVar
 
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope, InstallSnapshot, NodeId, Term
-
-S = TypeVar("S")
 
 BYPASS_SECONDS = 0.5  # A bypass stays in use for this long after a receipt, which spans the gap to the next.
 
 
-class Bypasses(Generic[S]):
+class Bypasses[S]:
     """Decides which messages take a bypass, and which batches are announced. `S` is an inbound stream."""
 
     def __init__(self, clock: Callable[[], float]) -> None:

@@ -26,7 +26,7 @@ from functools import cache, partial
 from hashlib import blake2b
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shardkv.raft.errors import CorruptState, DirectoryInUse
 from shardkv.raft.file_permissions import FILE_MODE, make_directory
@@ -309,10 +309,8 @@ def _sync_ancestors(path: Path) -> None:
 
 # ---- The append thread
 
-T = TypeVar("T")
 
-
-class DiskJob(Generic[T]):
+class DiskJob[T]:
     """A function that the disk thread runs, with its result: a lightweight future."""
 
     __slots__ = ("_do", "_ended", "_error", "_result", "_waiter")
@@ -381,7 +379,7 @@ class DiskThread:
         self._thread: threading.Thread | None = None
         self._is_closed = False
 
-    def submit(self, function: Callable[[], T]) -> DiskJob[T]:
+    def submit[T](self, function: Callable[[], T]) -> DiskJob[T]:
         """Run `function` after all earlier jobs. Raises RuntimeError once the thread is closed."""
         if self._is_closed:
             raise RuntimeError("the thread is closed")

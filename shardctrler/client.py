@@ -518,7 +518,7 @@ class ControllerClient:
         request = pb.ChangesRequest(since=NO_CHANGES, locate=gids)
         try:
             body = await self.call("ctl.changes", request, CALL_SECONDS + self._network_delay)
-        except (AccessDenied, BadQuery, ControllerUnavailable):
+        except AccessDenied, BadQuery, ControllerUnavailable:
             return {}
         return {group.gid: group_from_pb(group) for group in pb.ChangesReply.FromString(body).located}
 

@@ -82,7 +82,7 @@ async def _start_all(load: Callable[[int], Awaitable[None]], clerks: int) -> lis
         began = clock()
         try:
             await asyncio.wait_for(load(number), CLERK_TIMEOUT_SECONDS)
-        except (ControllerUnavailable, TimeoutError, grpc.RpcError):
+        except ControllerUnavailable, TimeoutError, grpc.RpcError:
             return
         durations.append(clock() - began)
 

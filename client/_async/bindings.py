@@ -41,7 +41,7 @@ class Binding:
         self.loop, self.thread, self.rng = asyncio.get_running_loop(), get_ident(), rng
         self.clerk_core, self._dialer = ExtendedCore(controllers, dialer, rng), dialer
         self.contention_locks = ContentionLocks(asyncio.Lock)
-        self._shutdown_hook: AsyncGenerator[None, None] | None = None
+        self._shutdown_hook: AsyncGenerator[None] | None = None
         self._closing: list[asyncio.Task[None]] = []
 
     def close_with_loop(self, timeout: float) -> None:
@@ -56,7 +56,7 @@ class Binding:
         _hooked.difference_update([other for other in list(_hooked) if other.loop.is_closed()])
         _hooked.add(self)
 
-    async def _close_when_finalized(self, timeout: float) -> AsyncGenerator[None, None]:
+    async def _close_when_finalized(self, timeout: float) -> AsyncGenerator[None]:
         try:
             yield
         except GeneratorExit:
@@ -82,7 +82,7 @@ class Binding:
         _hooked.discard(self)
 
 
-def _advance(hook: AsyncGenerator[None, None]) -> None:
+def _advance(hook: AsyncGenerator[None]) -> None:
     """Run a shutdown hook to its `yield`, or from there to its end. Neither step awaits anything."""
     with suppress(StopIteration, StopAsyncIteration):
         hook.asend(None).send(None)
@@ -241,7 +241,7 @@ def _current_learner(bindings: ref[Bindings]) -> LimitLearner | None:
     owner = bindings()
     try:
         return None if owner is None else owner.current().clerk_core.limits
-    except (RuntimeError, ClerkClosed):
+    except RuntimeError, ClerkClosed:
         return None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 
 class Closable(Protocol):
@@ -12,10 +12,7 @@ class Closable(Protocol):
     async def close(self) -> None: ...
 
 
-T = TypeVar("T", bound=Closable)
-
-
-class Opening(Generic[T]):
+class Opening[T: Closable]:
     """Opens a resource when it is awaited or entered. The end of an `async with` block closes the resource."""
 
     def __init__(self, open: Callable[[], Awaitable[T]]) -> None:

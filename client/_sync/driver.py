@@ -516,7 +516,7 @@ def _weak_wake_if_pending(clerk: ref[Driver]) -> None:
 
 try:  # uvloop is faster. The extra `fast` installs it.
     from uvloop import new_event_loop
-except (ModuleNotFoundError, RuntimeError):
+except ModuleNotFoundError, RuntimeError:
     # In an `atexit` handler, its import raises RuntimeError, because it is too late to set up a thread pool.
     from asyncio import new_event_loop
 

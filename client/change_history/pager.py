@@ -20,7 +20,7 @@ from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from math import isfinite
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic
 
 from shardkv.client.change_history.plan import HistoryPlanner, Plan
 from shardkv.client.change_history.survey import NOT_READ, read_page
@@ -47,8 +47,6 @@ from shardkv.wire.util.text import format_time
 logger = logging.getLogger(__name__)
 
 MAX_SKEW_SECONDS = 60  # A time that is further ahead of this machine's clock is taken for a mistake.
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +223,7 @@ class HistoryPager:
                 return plan
             except Retriable as error:
                 failure = error
-            except (DeadlineExceeded, Unavailable):
+            except DeadlineExceeded, Unavailable:
                 # An attempt that the deadline has cut short says less about the cause than the one before.
                 if failure is None:
                     raise
@@ -254,7 +252,7 @@ class HistoryPager:
         log.request = None if is_last else following
 
 
-async def _gather(calls: GroupCalls, work: list[Coroutine[Any, Any, T]]) -> list[T]:
+async def _gather[T](calls: GroupCalls, work: list[Coroutine[Any, Any, T]]) -> list[T]:
     """Run the coroutines concurrently. The first failure cancels the others."""
     tasks = [calls.spawn(each) for each in work]
     try:

@@ -36,7 +36,7 @@ def claims_equality(left: object, right: object) -> bool:
     """Whether `==` finds the values equal. It raises an error for those that contain arrays."""
     try:
         return bool(left == right)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

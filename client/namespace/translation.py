@@ -242,7 +242,7 @@ class Translator(Generic[KeyT, ValueT]):
     def _encode_alike(self, one: ValueT, other: ValueT) -> bool:
         try:
             return self.encode(one) == self.encode(other)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
 
     def value(self, full_key: bytes, data: bytes | None, default: T) -> ValueT | T:

@@ -85,7 +85,7 @@ class TypeSchema:
         """
         try:
             document = json.loads(data)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return data  # The validator reports this.
         is_changed = False
         pending: list[tuple[Any, Schema, Schema, bool]] = [(document, self._root, self._root, False)]

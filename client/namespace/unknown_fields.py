@@ -18,13 +18,11 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 from weakref import WeakKeyDictionary, ref
 
 from shardkv.client.namespace.comparison import CONTAINERS, is_record
 from shardkv.client.txn.blocks import current_owner
-
-T = TypeVar("T")
 
 # A clerk remembers this many keys, which take about 25 MB. After that, any key may have been read partly.
 MAX_MARKS = 100_000
@@ -84,7 +82,7 @@ class Mark:
     field: str | None  # None once a later read has found no unknown field.
 
 
-def after_clearing(marks: list[Mark], result: T) -> T:
+def after_clearing[T](marks: list[Mark], result: T) -> T:
     """Clear the marks that some keys had when a linearizable read of them began, and return its decoded result.
 
     That read is newer than those which have made these marks. If it was partial too, it has made new ones.

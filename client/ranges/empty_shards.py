@@ -93,7 +93,7 @@ class EmptyRun:
                 if not proves_empty(page):
                     break
                 empty += 1
-        except (BadRequest, PermissionDenied):
+        except BadRequest, PermissionDenied:
             self._may_probe = False  # Later probes would be rejected too.
         except ShardKVError:
             pass  # If the fault lasts, the request itself fails, with the error that suits its call.

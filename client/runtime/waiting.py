@@ -22,9 +22,7 @@ from concurrent.futures import CancelledError
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any, Generic, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 SLICE_SECONDS = 0.25  # A wait returns to the interpreter at this interval.
 
@@ -105,7 +103,7 @@ class Event(threading.Event):
         return self._wakeup.block(inf if timeout is None else timeout)
 
 
-class LoopCall(Generic[T]):
+class LoopCall[T]:
     """Runs a coroutine on the event loop of another thread, like `asyncio.run_coroutine_threadsafe`.
 
     The coroutine is created on that loop, so an early signal causes no "never awaited" warning.

@@ -240,7 +240,7 @@ class SnapshotCoordinator:
 
     async def _replies(
         self, requests: Mapping[Gid, SnapshotRequest]
-    ) -> AsyncGenerator[tuple[Gid, SnapshotReply | Retriable], None]:
+    ) -> AsyncGenerator[tuple[Gid, SnapshotReply | Retriable]]:
         """Send the requests in parallel, and yield the replies as they arrive. Raises ShardKVError."""
         self._calls.check_open()
         pending = {gid: self._calls.spawn(self._request(gid, request)) for gid, request in requests.items()}

@@ -35,7 +35,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Container, Sequence, Sized
 from dataclasses import dataclass
 from itertools import count
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from shardkv.client.deadlines import DeadlineSweeper
 from shardkv.client.errors import ClerkClosed, OutcomeUnknown
@@ -87,11 +87,8 @@ class DirectStream(Protocol):
         """End the connection, and a call that is using it."""
 
 
-S = TypeVar("S", bound=DirectStream)
-
-
 @dataclass(slots=True)
-class Route(Generic[S]):
+class Route[S: DirectStream]:
     """Where and how to send the reads or the writes of one group, until `expires_at`."""
 
     batcher: Batcher
@@ -107,7 +104,7 @@ class Route(Generic[S]):
     max_seen_ms: int
 
 
-class Attempt(Generic[S]):
+class Attempt[S: DirectStream]:
     """One call on the direct path. Once the core continues it, it is also the waiter of the operation."""
 
     # The caller's thread sets these. Without a route, the attempt goes straight to the core.
@@ -164,7 +161,7 @@ class Attempt(Generic[S]):
             waiter.set_result(outcome)
 
 
-class DirectPath(Generic[S]):
+class DirectPath[S: DirectStream]:
     """The routes and the current attempts of one clerk. Create it on the core's event loop.
 
     A driver calls `prepare` and `start`, sends the frame, and calls `finish`. If that gives no result, it calls

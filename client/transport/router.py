@@ -128,7 +128,7 @@ class Router:
             try:
                 async with asyncio.timeout(min(timeout, SHARED_MAP_SECONDS)):
                     self.config = await self._fetch_map(timeout)
-            except (TimeoutError, AccessDenied, ControllerUnavailable):
+            except TimeoutError, AccessDenied, ControllerUnavailable:
                 # Like any cached map, this one may be stale. The groups report a wrong login themselves.
                 assert self._map.config is not None
                 self._controller.learn_from(self._map.source)

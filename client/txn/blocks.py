@@ -18,13 +18,11 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from types import FrameType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import ref
 
 from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.runtime import forks
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _open_blocks: dict[object, ref[Block]] = {}  # The last block of each thread or task. It may have ended.
 # These owners do not exist in a forked child, except for the forking thread, whose block is the parent's.
@@ -90,6 +88,6 @@ class _ExitMethod:
         return bound
 
 
-def ends_block(method: F) -> F:
+def ends_block[F: Callable[..., Any]](method: F) -> F:
     """Decorate `__exit__` or `__aexit__` of a `Block`."""
     return cast(F, _ExitMethod(method))

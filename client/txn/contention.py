@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
-L = TypeVar("L")
 
-
-class ContentionLocks(Generic[L]):
+class ContentionLocks[L]:
     """A local lock for each contended key, for threads or for tasks. It exists while a caller refers to it.
 
     Two threads may race to create different locks for one key, which only costs another conflict.

@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TypeVar, TYPE_CHECKING, Any, Generic, NoReturn, Self, cast
+from typing import Any, Generic, NoReturn, Self, TypeVar, cast
 
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, DecodeError, ShardKVError
 from shardkv.client.namespace.translation import Translator
@@ -187,7 +187,7 @@ def meter_watch(watch: WatchBase[Any], on_backlog: Callable[[int], None]) -> Non
     watch._current_feed().on_backlog = on_backlog
 
 
-class Watch(WatchBase[E_co], Generator[E_co, None, None]):
+class Watch(WatchBase[E_co], Generator[E_co]):
     """The events of a key range, from `ShardClerk.watch`. Iterate over it, or call `next` with a timeout.
 
     It ends when it is closed or dropped, or its `with` block ends. In a forked child, it continues after the
@@ -242,7 +242,7 @@ class Watch(WatchBase[E_co], Generator[E_co, None, None]):
         self._throw(kind, value, traceback)
 
 
-class AsyncWatch(WatchBase[E_co], AsyncGenerator[E_co, None]):
+class AsyncWatch(WatchBase[E_co], AsyncGenerator[E_co]):
     """The events of a key range, from `AsyncShardClerk.watch`. Use `async for`, or `next` with a timeout.
 
     It ends when it is closed or dropped, or its `async with` block ends. If its event loop has ended, or in a

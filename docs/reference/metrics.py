@@ -122,7 +122,7 @@ def read_metric(call: ast.Call) -> Metric:
     try:
         name, help_text = read_name(call.args[0]), ast.literal_eval(call.args[1])
         labels = read_labels(call)
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise ValueError(f"a metric's name, help and labels must be literals: {ast.unparse(call)}") from None
     if callee in HELPER_TYPES:
         name = f"shardkv_{name}"

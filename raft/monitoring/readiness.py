@@ -42,7 +42,7 @@ class ReplicaReadiness:
             try:
                 # A barrier that took longer would prove little, because the group commits more meanwhile.
                 await asyncio.wait_for(self._replica.read_barrier(), REPLY_SECONDS)
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 return "it is catching up with its leader"
             self._has_caught_up = True
         return self._handicap()

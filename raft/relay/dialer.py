@@ -84,7 +84,7 @@ class RelayingDialer(ForwardingDialer):
         route = self._routes[call.address]
         try:
             return await route.send(self.wrapped, call)
-        except (Unreachable, asyncio.CancelledError):
+        except Unreachable, asyncio.CancelledError:
             if self._routes.get(call.address) is route:
                 del self._routes[call.address]
             raise

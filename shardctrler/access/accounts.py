@@ -200,7 +200,7 @@ class Accounts:
         """
         try:
             saved = Accounts.decode(data)
-        except (DecodeError, ValueError):
+        except DecodeError, ValueError:
             raise AdminRejection(RejectionCode.BAD_REQUEST, "the restored accounts are malformed") from None
         disabled_users = _without(saved.all_users, self.users) | self.disabled_users
         count = len(self.users) + len(disabled_users)
@@ -228,7 +228,7 @@ class Accounts:
             )
         try:
             exported = Accounts.decode(pb.ExportedState.FromString(data).accounts)
-        except (DecodeError, ValueError):
+        except DecodeError, ValueError:
             # An uncaught error would stop every controller at this entry, also after each restart.
             raise AdminRejection(
                 RejectionCode.BAD_REQUEST, "this is not the state of a cluster's controllers"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
@@ -24,10 +24,10 @@ MAX_EVENTS = 1000  # The history of the nodes has this many entries.
 # A node runs the replicas that are in these states.
 RUNNING = frozenset((pb.Assignment.MEMBER, pb.Assignment.JOINING, pb.Assignment.UNDECIDED))
 
-Record = TypeVar("Record", pb.Node, pb.Assignment, pb.Settings, pb.NodeEvent, pb.NodeFile)
 
-
-def changed(record: Record, **fields: Any) -> Record:
+def changed[Record: (pb.Node, pb.Assignment, pb.Settings, pb.NodeEvent, pb.NodeFile)](
+    record: Record, **fields: Any
+) -> Record:
     """A copy of a message with some scalar fields replaced."""
     copy = type(record)()
     copy.CopyFrom(record)

@@ -278,7 +278,7 @@ class ForeignGroups:
         for holdings in reports:
             try:
                 copy = Accounts.decode(self.unseal(holdings.accounts)) if holdings.accounts else Accounts()
-            except (DecodeError, ValueError):
+            except DecodeError, ValueError:
                 continue  # Another group may have a readable copy.
             newest = newest.united(copy)
         if not newest.version:

@@ -365,7 +365,7 @@ class GroupLossRecovery:
                 f"a replica is running and may have the data, but rejects the login ({error}): give it "
                 "the cluster's --secret-file or TLS files, or stop it",
             ) from None
-        except (Unreachable, ValueError):
+        except Unreachable, ValueError:
             check_lookups(self._dialer, [address])
             return 0, 0
         incarnation = int(status.incarnation or "0", 16)

@@ -284,7 +284,7 @@ class BatchLoader:
     def _read_batch(self) -> list[Record]:
         try:
             return _next_batch(self._records, self._after or 0)
-        except (Failed, OSError):
+        except Failed, OSError:
             self._wait(max_in_flight=0)  # The batches before a bad record are still loaded.
             raise
 

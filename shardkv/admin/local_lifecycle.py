@@ -124,7 +124,7 @@ class Lifecycle:
             lost = lost_replicas(cluster)
             try:
                 overview = self._wait_and_verify(interrupted, display, started, admitted)
-            except (Failed, ControllerUnavailable):
+            except Failed, ControllerUnavailable:
                 if not is_stopped_by_command(cluster):
                     # Include departed groups, because a migration may still be waiting for their data.
                     self._advise_repair(lost)

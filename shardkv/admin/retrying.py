@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.wire.util.backoff import BackoffBounds
 from shardkv.wire.util.polling import Polls
 
-T = TypeVar("T")
 POLL_SECONDS = 0.5
 
 
-async def retry(
+async def retry[T](
     attempt: Callable[[], Awaitable[T]],
     is_temporary: Callable[[Exception], bool],
     seconds: float,

@@ -183,7 +183,7 @@ async def _median(
     try:
         total = await clerk.count(shard.start, shard.end, timeout=timeout, on_progress=note_page)
         max_scanned = total  # The median lies in a counted page, and pages differ in size.
-    except (DeadlineExceeded, Unavailable):
+    except DeadlineExceeded, Unavailable:
         if len(pages) == 1:
             raise
         total, max_scanned = max(pages[-1][0], candidate.keys), pages[1][0]

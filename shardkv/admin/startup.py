@@ -49,7 +49,7 @@ def check_versions(cluster: Cluster) -> None:
                 Identity.decode(path.read_bytes())
             except UnsupportedFormat as error:
                 raise Failed(f"{path}: {error}") from None
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 pass
 
 
@@ -66,7 +66,7 @@ async def departed_replicas(
         config = await _wait_for_map(
             session, cluster, interrupted, partial(_check_quorums, cluster, started, {0})
         )
-    except (ControllerUnavailable, Failed):
+    except ControllerUnavailable, Failed:
         return []  # `wait_ready` runs next, and reports the same error.
     return [process for process in lost if process.gid not in config.groups]
 

@@ -200,7 +200,7 @@ def newest_replicas(cluster: Path) -> dict[int, OldReplica]:
         ]
     except UnreadableText as error:
         raise BackupError(str(error)) from None
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise BackupError(f"{cluster / 'cluster.json'} is not the plan of a cluster") from None
     for directory in directories:
         if (directory / "identity.json").exists():

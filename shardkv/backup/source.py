@@ -94,7 +94,7 @@ async def read_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[ClockRep
         try:
             body = await call_replica(dialer, address, "kv.log", request, deadline=deadline, replicas=addresses)
             return ClockReply(pb.LogReply.FromString(body), (loop.time() - began_at) * 1000)
-        except (SourceLost, DecodeError):
+        except SourceLost, DecodeError:
             return None
 
     return [each for each in await asyncio.gather(*map(read, addresses)) if each and each.reply.now_ms]
@@ -350,7 +350,7 @@ async def _poll_check(dialer: Dialer, check: StartedCheck, addresses: Sequence[s
     async def poll(address: str) -> pb.CheckReply | None:
         try:
             return pb.CheckReply.FromString(await call_replica(dialer, address, "kv.check", request))
-        except (SourceLost, DecodeError):
+        except SourceLost, DecodeError:
             return None
 
     return [reply for reply in await asyncio.gather(*map(poll, addresses)) if reply is not None]

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
 from operator import attrgetter
-from typing import Any, TypeAlias
+from typing import Any
 
 import billiard
 import celery
@@ -41,7 +41,7 @@ from celery.worker.request import Request as CeleryRequest
 from kombu.serialization import prepare_accept_content
 from kombu.transport import virtual
 
-Request: TypeAlias = CeleryRequest
+type Request = CeleryRequest
 
 # The newest release series with which the tests have run.
 TESTED_VERSIONS = {"celery": (5, 7), "kombu": (5, 7), "billiard": (4, 3)}

@@ -27,7 +27,7 @@ def decode(payload: bytes) -> Envelope | None:
     try:
         envelope = json.loads(payload)
         parts = envelope["headers"], envelope["properties"]["delivery_info"]
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return None
     return envelope if all(isinstance(part, dict) for part in parts) else None
 
@@ -57,7 +57,7 @@ def seconds_until_eta(envelope: Envelope) -> float:
     """Return how long the task can wait in the cluster. The worker waits for whatever remains of its ETA."""
     try:
         eta = datetime.fromisoformat(envelope["headers"].get("eta"))
-    except (TypeError, ValueError):  # The task has no ETA, or one that the worker will reject.
+    except TypeError, ValueError:  # The task has no ETA, or one that the worker will reject.
         return 0.0
     if eta.tzinfo is None:
         # Only the worker knows which zone is meant. In no zone does that time come sooner than in this one.

@@ -11,13 +11,10 @@ import logging
 import time
 from collections.abc import Callable
 from math import inf
-from typing import TypeVar
 
 from shardkv import BeingRestored, Busy, DeadlineExceeded, OutOfSpace, Unavailable
 from shardkv.celery.internals import is_in_task, is_terminating
 from shardkv.celery.options import TUNING
-
-T = TypeVar("T")
 
 # These errors end without any change to the application or its settings.
 OUTAGE_ERRORS = (Unavailable, DeadlineExceeded, Busy, OutOfSpace, BeingRestored)
@@ -25,7 +22,7 @@ OUTAGE_ERRORS = (Unavailable, DeadlineExceeded, Busy, OutOfSpace, BeingRestored)
 log = logging.getLogger(__name__)
 
 
-def outlast_outage(call: Callable[[], T], max_retries: float = inf) -> T:
+def outlast_outage[T](call: Callable[[], T], max_retries: float = inf) -> T:
     """Repeat `call` until it succeeds, or the worker begins a cold shutdown. It must be safe to repeat."""
     retries = 0
     while True:
@@ -39,6 +36,6 @@ def outlast_outage(call: Callable[[], T], max_retries: float = inf) -> T:
         time.sleep(TUNING.retry_seconds)
 
 
-def outlast_outage_in_task(call: Callable[[], T]) -> T:
+def outlast_outage_in_task[T](call: Callable[[], T]) -> T:
     """Like `outlast_outage` while a worker runs a task on this thread. Elsewhere, call `call` once."""
     return outlast_outage(call) if is_in_task() else call()

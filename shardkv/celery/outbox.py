@@ -11,16 +11,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Generic, TypeVar
 
 from shardkv.celery.options import TUNING
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
 
-class Outbox(Generic[T]):
+class Outbox[T]:
     """Calls `send` with batches of items, on a thread of its own. `send` returns the items to try again.
 
     With `max_items`, a full outbox drops its oldest item.

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import NoReturn, Protocol, TypeVar
+from typing import NoReturn, Protocol
 
 from shardkv import Atomic, OutcomeUnknown, SessionExpired, ShardClerk, ShardKVError, ValueTooLarge
 from shardkv.celery import messages
@@ -27,8 +27,6 @@ from shardkv.celery.messages import Envelope
 from shardkv.celery.options import TUNING
 from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage, outlast_outage_in_task
 from shardkv.celery.retry_policy import current_retry_policy
-
-T = TypeVar("T")
 
 # kombu uses the same dict of properties for all attempts of one publication, and for no other. This property
 # holds the error that has ended the publication for good.
@@ -43,7 +41,7 @@ class Write(Protocol):
     def __call__(self, *, within: Atomic | None = None, timeout: float | None = None) -> None: ...
 
 
-def prepare(call: Callable[[], T]) -> T:
+def prepare[T](call: Callable[[], T]) -> T:
     """Make a request that precedes the writes of a publication, and is safe to repeat."""
     try:
         return outlast_outage_in_task(call)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
 from pathlib import Path
-from typing import TypeVar
 
 import click
 
@@ -19,7 +18,6 @@ from shardkv.cli.progress import following
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.text import format_size, plural
 
-T = TypeVar("T")
 MEGABYTE = 1_000_000
 
 url_argument = click.argument("url", metavar="URL")
@@ -30,7 +28,7 @@ rate_option = click.option(
 _opened_stores: list[Store] = []  # The stores that this command has opened.
 
 
-def _reporting_foreign_files(command: Callable[..., T]) -> Callable[..., T]:
+def _reporting_foreign_files[T](command: Callable[..., T]) -> Callable[..., T]:
     """Decorate a command so that it reports the unknown files (`.DS_Store`, copies) ignored in a store."""
 
     @wraps(command)
@@ -50,7 +48,7 @@ def _reporting_foreign_files(command: Callable[..., T]) -> Callable[..., T]:
     return run
 
 
-def store_options(command: Callable[..., T]) -> Callable[..., T]:
+def store_options[T](command: Callable[..., T]) -> Callable[..., T]:
     """Add the options that configure a backup store, as `open_given_store` takes them."""
     command = _reporting_foreign_files(command)
     command = click.option(

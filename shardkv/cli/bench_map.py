@@ -29,7 +29,7 @@ def following_map(configs: list[SeenConfig]) -> Iterator[None]:
         while True:
             try:
                 changes = await session.controller.changes(configs[-1].num, POLL_SECONDS, POLL_SECONDS)
-            except (AccessDenied, BadQuery, ControllerUnavailable):
+            except AccessDenied, BadQuery, ControllerUnavailable:
                 await asyncio.sleep(INTERVAL_SECONDS)
             else:
                 configs.extend(SeenConfig(time.time(), change.num) for change in changes)

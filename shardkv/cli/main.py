@@ -149,7 +149,7 @@ class RootGroup(LazyGroup):
         except click.ClickException as error:
             report_failure(sanitize_error(_format_usage_error(error), arguments), USAGE, "Usage", as_json)
             status = USAGE
-        except (click.Abort, KeyboardInterrupt):
+        except click.Abort, KeyboardInterrupt:
             report_failure("interrupted", INTERRUPTED, "Interrupted", as_json)
             status = INTERRUPTED
         except Exception as error:

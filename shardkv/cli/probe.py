@@ -279,7 +279,7 @@ def _local_cluster_needs_tls() -> bool:
     try:
         with open(MANIFEST) as file:
             return bool(json.load(file)["tls"])
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, RecursionError:
         return True
 
 

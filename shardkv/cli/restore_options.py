@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import click
 from click.core import ParameterSource
@@ -20,8 +19,6 @@ from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
 from shardkv.wire.util.scratch import locked_directory
 from shardkv.wire.util.text import format_time
-
-T = TypeVar("T")
 
 # Releases up to 0.17 use only "shardkv-restore-" and take no lock, so their directories must not match.
 SCRATCH_PREFIX = "shardkv-restore-scratch-"
@@ -66,7 +63,7 @@ def start_cleaner(path: Path) -> subprocess.Popen[bytes]:
     )
 
 
-async def run_at_complete_time(
+async def run_at_complete_time[T](
     attempt: Callable[[RestorePoint, Path], Awaitable[T]],
     point: RestorePoint,
     scratch: Path,
@@ -101,7 +98,7 @@ def parse_target_time(context: click.Context, parameter: click.Parameter, value:
         at_ms = parse_iso_time(parameter, value)
         format_time(at_ms)  # This raises if the time zone shifts the time out of the years 1 to 9999.
         return at_ms
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise click.BadParameter(f"{value!r} is not a time like 2026-11-25T12:34:56Z, or `latest`") from None
 
 

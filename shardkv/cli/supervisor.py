@@ -200,7 +200,7 @@ class Supervisor:
                 self._send(Report(*current, forwarded))
         try:
             result: Result | OSError = self._connection.recv()
-        except (EOFError, ConnectionError):  # The supervisor was killed, and this process has its orphans.
+        except EOFError, ConnectionError:  # The supervisor was killed, and this process has its orphans.
             while orphans.refresh():
                 orphans.send(signal.SIGKILL)
                 wait([], OPTIONS.ending_seconds)
@@ -309,7 +309,7 @@ class Supervision:
                 for number in signals:
                     self._was_signalled = True
                     self._tree.send(number)
-        except (EOFError, ConnectionError):  # The holder was killed, so nothing renews the lease.
+        except EOFError, ConnectionError:  # The holder was killed, so nothing renews the lease.
             self._holder, self._is_lost = None, True
 
     @staticmethod

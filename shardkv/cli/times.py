@@ -61,7 +61,7 @@ def parse_time(context: click.Context, parameter: click.Parameter, text: str | N
             if ago >= 0:
                 return TimeOption(typed, to_wall_ms(time.time() - ago) / 1000, is_relative=True)
         return TimeOption(typed, to_wall_ms(parse_iso_time(parameter, text) / 1000) / 1000)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise click.BadParameter(
             f"{text!r} is neither a duration like 15m, nor a time like 2026-11-25T12:34:56Z"
         ) from None

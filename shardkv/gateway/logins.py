@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from shardkv.gateway.errors import CallFailed
 from shardkv.wire.security.auth import Login, UnvalidatedLogin
@@ -25,15 +25,12 @@ class Closable(Protocol):
     async def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=Closable)
-
-
 def max_logins(descriptor_limit: int) -> int:
     """The size of a pool in a process that may open this many files."""
     return max(MIN_LOGINS, descriptor_limit // DESCRIPTOR_LIMIT_PER_LOGIN)
 
 
-class LoginPool(Generic[C]):
+class LoginPool[C: Closable]:
     """One clerk or dialer for each login that has made a call recently."""
 
     def __init__(self, create: Callable[[Login], C], capacity: int) -> None:
@@ -80,7 +77,7 @@ class LoginPool(Generic[C]):
         await asyncio.gather(*(client.close() for client in self._clients.values()), *self._closing)
 
 
-class SingleClient(Generic[C]):
+class SingleClient[C: Closable]:
     """Takes the place of a pool where all calls have the same login. The client's owner closes it."""
 
     def __init__(self, client: C) -> None:

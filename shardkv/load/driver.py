@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from itertools import count, islice
 from operator import length_hint
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
 from shardkv.client._sync.transactions import Transaction
@@ -57,7 +57,6 @@ from shardkv.load.workload import (
     written_keys,
 )
 
-T = TypeVar("T")
 Emit = Callable[[int, Interval], None]
 
 FIRST_CALLERS = 64  # An open loop begins with this many callers.
@@ -144,7 +143,7 @@ class Recorder:
         self._index += 1
 
 
-def _take(values: list[T], share: float) -> list[T]:
+def _take[T](values: list[T], share: float) -> list[T]:
     """Take the oldest values. The rest, and those that other threads append meanwhile, stay in the list."""
     taken = values[: round(len(values) * share)]
     del values[: len(taken)]
@@ -474,7 +473,7 @@ def _scattered(count: int) -> Iterator[int]:
     return (number * STRIDE % count for number in range(count))
 
 
-async def delete_all(delete: Callable[[T], Awaitable[int]], targets: Iterable[T]) -> int:
+async def delete_all[T](delete: Callable[[T], Awaitable[int]], targets: Iterable[T]) -> int:
     """Call `delete` for each of `targets`, with bounded concurrency. Returns the sum of the results."""
     remaining, deleted = iter(targets), 0
 

@@ -222,7 +222,7 @@ def _work(job: Job, number: int, pipe: Connection[Any, Any]) -> None:
     try:
         work = _with_threads if job.blocking else _with_tasks
         pipe.send(("done", work(job, number, pipe)))
-    except (BrokenPipeError, KeyboardInterrupt):
+    except BrokenPipeError, KeyboardInterrupt:
         pass  # The parent is gone, or was interrupted and ends this worker, so there is no one to report to.
     except (Unavailable, DeadlineExceeded) as error:
         pipe.send(("unreachable", str(error), reason_of(error)))

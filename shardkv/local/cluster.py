@@ -263,5 +263,5 @@ def _joined_later(process: Process) -> bool:
     try:
         identity = parse_json((Path(process.data) / IDENTITY).read_bytes())
         return isinstance(identity, dict) and identity.get("first_members") == {}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # Either the replica is new, or the file is corrupt, which the replica reports itself.

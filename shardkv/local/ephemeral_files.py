@@ -68,7 +68,7 @@ def _has_own_replica(cluster: Cluster, directory: Path) -> bool:
     try:
         identity = parse_json((directory / IDENTITY).read_bytes())
         return bool(identity["cluster"] == cluster.cluster and identity["engine"] == "memory")
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return False
 
 

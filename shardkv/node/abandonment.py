@@ -46,7 +46,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import count
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
@@ -75,8 +75,6 @@ MAX_CONCURRENT_CALLS = 64  # A node asks or invites at most this many others at 
 # A request names at most this many replicas, so that it fits into the limit for callers without a login.
 MAX_REPLICAS_PER_CALL = 64
 MAX_ADDRESS_LENGTH = 300
-
-Item = TypeVar("Item")
 
 
 class ReplicaFiles(Protocol):
@@ -127,7 +125,7 @@ def recovered_membership(files: ReplicaFiles, replica: pb.Assignment) -> Members
         return recovered_members.decode(files.read_file(replica, RECOVERED_MEMBERS))
     except FileNotFoundError:
         return None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Membership(frozenset())
 
 
@@ -143,7 +141,7 @@ def check_address(address: str) -> None:
     split_address(address)
 
 
-def batches(items: Sequence[Item]) -> Iterator[Sequence[Item]]:
+def batches[Item](items: Sequence[Item]) -> Iterator[Sequence[Item]]:
     for start in range(0, len(items), MAX_REPLICAS_PER_CALL):
         yield items[start : start + MAX_REPLICAS_PER_CALL]
 
@@ -307,7 +305,7 @@ class NoticeReceiver:
             named = pb.ReplicaDirectory.FromString(
                 unseal(self._channel.secrets, SEALING_PURPOSE, notice.sealed)
             )
-        except (ValueError, DecodeError):
+        except ValueError, DecodeError:
             return False
         if named != self._directory_of(replica):
             return False

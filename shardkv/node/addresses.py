@@ -26,7 +26,7 @@ async def look_up(host: str) -> list[str]:
     """The IP addresses of a host. There are none if the lookup fails."""
     try:
         return sorted(await resolve(host))
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
 
 

@@ -80,7 +80,7 @@ class RealMachine:
         try:
             found = file.stat()
             return _read_incarnation(file, found.st_ino, found.st_ctime_ns)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
     async def delete(self, replica: pb.Assignment) -> None:

@@ -362,7 +362,7 @@ class Supervisor:
         """The list of targets. After an error, Prometheus keeps the previous one."""
         try:
             listed = await list_nodes(self._controller, OPTIONS.call_seconds)
-        except (AccessDenied, BadQuery, ControllerUnavailable, DecodeError):
+        except AccessDenied, BadQuery, ControllerUnavailable, DecodeError:
             return http_response("503 Service Unavailable", b"", "text/plain")
         targets = [
             {

@@ -145,7 +145,7 @@ class Witness:
                 continue
             try:
                 listed = (await self._list_nodes()).nodes
-            except (AccessDenied, BadQuery, ControllerUnavailable, DecodeError):
+            except AccessDenied, BadQuery, ControllerUnavailable, DecodeError:
                 self._is_list_current = False
             else:
                 reachable = {each.node.address for each in listed if each.is_reachable}
@@ -217,5 +217,5 @@ def _load_sealed(directory: Directory) -> dict[int, bytes]:
     try:
         contents = unpack_file(MAGIC, VERSION, directory.read(SEALED_NOTICES))
         return dict(pb.SealedNotices.FromString(contents).by_incarnation)
-    except (OSError, ValueError, DecodeError):
+    except OSError, ValueError, DecodeError:
         return {}

@@ -104,7 +104,7 @@ async def _open(call: Call, opening: Opening[Any]) -> Any:
         return resource
 
 
-def _iterate(call: Call, items: Generator[Any, None, None]) -> Generator[Any, None, None]:
+def _iterate(call: Call, items: Generator[Any]) -> Generator[Any]:
     """Yield the items. The span is current only while one is fetched, and never in the caller's code."""
     with call, closing(items):
         while True:
@@ -116,7 +116,7 @@ def _iterate(call: Call, items: Generator[Any, None, None]) -> Generator[Any, No
         call.on_result(None)
 
 
-async def _iterate_async(call: Call, items: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+async def _iterate_async(call: Call, items: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
     with call:
         while True:
             with Attached(call.clerk_context):

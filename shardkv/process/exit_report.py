@@ -56,7 +56,7 @@ class ExitReportPipe:
         """The report of the process, which must have exited."""
         try:
             return pb.LogCorruption.FromString(os.read(self._read_end, MAX_REPORT_BYTES))
-        except (BlockingIOError, DecodeError):
+        except BlockingIOError, DecodeError:
             return None
 
     def close(self) -> None:

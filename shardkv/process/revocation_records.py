@@ -33,7 +33,7 @@ def read_revocations(directory: Path) -> list[pb.Revocation]:
         return [from_description(each) for each in json.loads(file.read_bytes())]
     except FileNotFoundError:
         return []
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise BadCertificate(f"{file} is corrupt: delete it, and repeat any `shardkv admin revoke`") from None
 
 

@@ -20,7 +20,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from shardkv.client.errors import PermissionDenied, ShardKVError
@@ -33,8 +32,6 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.tasks import cancel
-
-C = TypeVar("C", bound=LoginClerk)
 
 
 @dataclass(frozen=True)
@@ -74,7 +71,7 @@ class NotVerified(Exception):
     """The cluster has neither accepted nor rejected a login in time."""
 
 
-class Logins(Generic[C]):
+class Logins[C: LoginClerk]:
     """The logins of one proxy. The caller must release each clerk that a method returns."""
 
     def __init__(

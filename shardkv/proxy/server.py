@@ -8,7 +8,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial
 from random import Random
-from typing import Generic, TypeVar
 
 from shardkv.proxy.audit import CallerAudit
 from shardkv.proxy.clerk import LoginClerk
@@ -28,10 +27,8 @@ from shardkv.wire.security.other_machines import HOW_TO_OPEN, other_machine_deni
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.util.tasks import cancel_and_wait
 
-C = TypeVar("C", bound=LoginClerk)
 
-
-class Proxy(ABC, Generic[C]):
+class Proxy[C: LoginClerk](ABC):
     """A subclass adds the protocol of its clients, and the clerk that acts for them."""
 
     def __init__(

@@ -483,7 +483,7 @@ class Connection(asyncio.Protocol):
                 if watched.states and watched.needs_transaction(work):
                     break
                 clerk.check(work)
-            except (CommandError, ShardKVError):
+            except CommandError, ShardKVError:
                 break  # The session runs this command, and reports the error if there is one.
             if backlog.timeouts:  # A batch has one deadline, so a command that has less time runs alone.
                 groups |= clerk.groups_of([work[1]])

@@ -103,7 +103,7 @@ class MixedBatches:
                 work = constant_reply(PONG)
             else:
                 work = work_of(command, session.prefix)
-        except (CommandError, ShardKVError):
+        except CommandError, ShardKVError:
             return None
         return None if isinstance(work, RangeWork) else Unit(work, footprint_of([work]), span)
 

@@ -79,7 +79,7 @@ class MultiQueue:
             if len(self._first_works) == len(self._commands) and self._may_keep_work(command):
                 self._first_works.append(work)
             self._commands.append((command, prefix))
-        except (CommandError, ShardKVError):
+        except CommandError, ShardKVError:
             self.fail()
             raise
         return QUEUED

@@ -188,7 +188,7 @@ class Session:
                 case b"WATCH":
                     return self.clerk.groups_of(self.prefix + key for key in command[1:])
             work = work_of(command, self.prefix)
-        except (CommandError, ShardKVError):
+        except CommandError, ShardKVError:
             return Groups()
         if isinstance(work, RangeWork):
             return Groups([NO_GROUP])

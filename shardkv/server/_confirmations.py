@@ -127,7 +127,7 @@ class Confirmations:
         try:
             async with asyncio.timeout(LEADER_BARRIER_SECONDS if self._replica.is_leader else STALL_SECONDS):
                 await self._replica.read_barrier()
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             self._is_barrier_slow = False  # The next polls try it themselves, and leave if it fails.
             return False
         self._proved_at = began

@@ -259,7 +259,7 @@ class Checksums:
             return name in PERMANENT_FILES or name == (self.directory / "CURRENT").read_text().removesuffix(
                 "\n"
             )
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return True  # CURRENT is corrupt, so assume that every file is needed.
 
     def check_before_open(self) -> None:

@@ -73,5 +73,5 @@ class DeferredWriter:
             return  # It is already written, and a newer batch must wait for its own replies.
         try:
             self.finish()
-        except (CorruptState, OSError):
+        except CorruptState, OSError:
             return  # The owner has been notified, and the next read or write raises the error again.

@@ -20,7 +20,6 @@ import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 MIN_RUN_TOMBSTONES = 500  # A read steps over this many tombstones (0.1 ms) before it treats them as a run.
 
@@ -53,8 +52,6 @@ class TombstoneOptions:
 
 
 OPTIONS = TombstoneOptions()
-
-Progress = TypeVar("Progress")
 
 
 class TooManyTombstones(Exception):
@@ -207,7 +204,7 @@ class TombstoneSkipper:
         raise TooManyTombstones
 
 
-def _remember(progress: dict[bytes, Progress], run: bytes, piece: Progress) -> None:
+def _remember[Progress](progress: dict[bytes, Progress], run: bytes, piece: Progress) -> None:
     progress[run] = piece
     if len(progress) > OPTIONS.max_tracked_runs:
         del progress[next(iter(progress))]

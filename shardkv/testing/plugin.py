@@ -149,7 +149,7 @@ class _TestIsolation:
     @pytest.hookimpl(hookwrapper=True)
     def pytest_fixture_setup(
         self, fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest
-    ) -> Generator[None, Any, None]:
+    ) -> Generator[None, Any]:
         is_cluster, has_clerk = fixturedef.argname == "shardkv_cluster", self._has_clerk(self._item)
         is_isolated = is_cluster and fixturedef.func.__module__ == __name__
         with suppress(ValueError):  # A conftest.py may import only some hooks, and so lack the option.
@@ -226,7 +226,7 @@ class _OtherClusterGuard:
     @pytest.hookimpl(hookwrapper=True)
     def pytest_fixture_setup(
         self, fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest
-    ) -> Generator[None, Any, None]:
+    ) -> Generator[None, Any]:
         """Check again, since an earlier fixture may have called `from_env`, or a request may be dynamic."""
         outcome = yield
         if outcome.excinfo is not None:

@@ -97,7 +97,7 @@ def test_an_interruption_at_any_point_leaves_only_complete_backups(
         power.fail = cut
         try:
             await backup(world, folder(tmp_path / "disk/backups"), 2)
-        except (Killed, BaseExceptionGroup):
+        except Killed, BaseExceptionGroup:
             pass
         power.fail = lambda call: None
 

@@ -248,7 +248,7 @@ class Faults:
                     move = pb.MoveShard(shard=shard.id, gid=rng.choice(sorted(config.groups)))
                     await controller.admin(pb.AdminRequest(move=move), 10.0)
             self.counts[f"configuration change: {kind}"] += 1
-        except (AdminRefused, BadQuery, ControllerUnavailable):
+        except AdminRefused, BadQuery, ControllerUnavailable:
             self.counts["change refused or unavailable"] += 1
 
 

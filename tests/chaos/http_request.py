@@ -51,7 +51,7 @@ async def send(address: str, request: Request, seconds: float) -> Response | NoR
         return await asyncio.wait_for(_read_response(reader), seconds)
     except TimeoutError:
         return NoResponse.TIMED_OUT
-    except (OSError, asyncio.IncompleteReadError):
+    except OSError, asyncio.IncompleteReadError:
         return NoResponse.BROKEN
     finally:
         writer.close()

@@ -94,7 +94,7 @@ class Proxy:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._pump(reader, back, source, self._name))
                     group.create_task(self._pump(onward, writer, self._name, source))
-            except* (OSError, EOFError):
+            except* OSError, EOFError:
                 pass  # One end is gone, which ends the connection.
             finally:
                 back.close()

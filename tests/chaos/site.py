@@ -182,7 +182,7 @@ def _complaints(overview: Overview) -> list[str]:
     return list(dict.fromkeys([*unserved_reasons(overview), *problems(overview)]))
 
 
-async def ended(what: str, seconds: float, work: asyncio.Future[T]) -> list[str]:
+async def ended[T](what: str, seconds: float, work: asyncio.Future[T]) -> list[str]:
     """Wait for the task, up to the given time. Returns any problems. Does not wait for its cancellation."""
     await asyncio.wait([work], timeout=seconds)
     if not work.done():

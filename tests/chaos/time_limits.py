@@ -85,7 +85,7 @@ def main(controllers: str, *hex_keys: str) -> None:
                     signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.3, 1.5) * seconds)
                     clerk.transact(append, len(outcomes))
                     outcome = "returned"
-                except (Busy, DeadlineExceeded, OutOfSpace, TransactionConflict, Unavailable):
+                except Busy, DeadlineExceeded, OutOfSpace, TransactionConflict, Unavailable:
                     outcome = "failed"
                 finally:
                     signal.setitimer(signal.ITIMER_REAL, 0)

@@ -69,8 +69,8 @@ class Pair(NamedTuple):
 
 class Tree(BaseModel):
     model_config = OUTPUT_ONLY
-    sub_trees: list["Tree"] = []
-    later: "Later | None" = None
+    sub_trees: list[Tree] = []
+    later: Later | None = None
     plain: Plain | None = None
     row: Row = {}
     free: dict[str, Any] = {}

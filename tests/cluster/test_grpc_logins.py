@@ -119,7 +119,7 @@ async def gets_a_reply(replica, tls, *entries):
                 kind, flags = head[3:5]
                 if kind in (data, reset, goaway) or (kind == headers and flags & end_stream):
                     return kind == data
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return False
     finally:
         writer.transport.abort()

@@ -432,7 +432,7 @@ async def by_clerk(clerk, name, *arguments):
             await result_of(called.aclose() if isinstance(called, AsyncIterator) else called.close())
             return first
         return await result_of(called)
-    except (NotANumber, LockTimeout, ValueError):  # The user may use a key whose value does not suit the call.
+    except NotANumber, LockTimeout, ValueError:  # The user may use a key whose value does not suit the call.
         return None
     except PermissionDenied as error:
         return error
@@ -541,7 +541,7 @@ async def by_redis(boss, clerk, name, *arguments):
         return error
     except (OutcomeUnknown, PartlyDeleted) as error:  # Only some of the keys are the user's.
         return error.__cause__
-    except (CommandError, NotANumber):
+    except CommandError, NotANumber:
         return None
 
 

@@ -355,7 +355,7 @@ def test_all_senders_of_a_numbered_transaction_share_one_execution(seed: int) ->
                 status, _ = await transact(clerk, body, b"caller of gRPC..", number, 0, 5.0)
             except TransactionConflict:
                 status = Status.CAS_FAILED
-            except (OutcomeUnknown, ClerkClosed):
+            except OutcomeUnknown, ClerkClosed:
                 return
             reported.setdefault(number, set()).add(status == Status.OK)
 

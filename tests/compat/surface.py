@@ -232,7 +232,7 @@ def _proxy_parameters() -> Iterator[str]:
 def _signature(name: str, function: object) -> Iterator[str]:
     try:
         found = inspect.signature(function)  # type: ignore[arg-type]
-    except (TypeError, ValueError):  # It is not a function.
+    except TypeError, ValueError:  # It is not a function.
         return
     given = [each for each in found.parameters.values() if each.name not in ("self", "cls")]
     variable = (inspect.Parameter.VAR_KEYWORD, inspect.Parameter.VAR_POSITIONAL)

@@ -5,12 +5,9 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def read_each(top: Path, read: Callable[[Path], T], pattern: str = "*") -> dict[Path, T]:
+def read_each[T](top: Path, read: Callable[[Path], T], pattern: str = "*") -> dict[Path, T]:
     """Call `read` for each matching file or directory below `top`, and omit those deleted meanwhile."""
     results = {}
     for parent, directories, files in os.walk(top):  # Unlike `rglob`, this skips a deleted directory.

@@ -56,7 +56,7 @@ def check_comment(value: object, line: str) -> None:
     for literal in (comment, comment.partition(":")[0]):
         try:
             expected = ast.literal_eval(literal)
-        except (ValueError, SyntaxError):
+        except ValueError, SyntaxError:
             continue
         assert value == expected, line
         return

@@ -583,7 +583,7 @@ def seeds_until_found(mutant: Patch) -> int | None:
             except (TypeError, AttributeError, NameError) as error:
                 # The patch no longer fits the production code, so the bug was never planted.
                 raise BrokenMutant(f"{mutant.__name__}, seed {seed}: {error!r}") from error
-            except (Exception, pytest.fail.Exception):
+            except Exception, pytest.fail.Exception:
                 # An assertion failed, a history was wrong, or the cluster did not converge.
                 return tried + 1
     return None

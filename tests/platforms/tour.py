@@ -78,7 +78,7 @@ def use_offline() -> None:
         with ShardClerk([address], timeout=1) as clerk:
             try:
                 clerk.get("key")
-            except (Unavailable, DeadlineExceeded):
+            except Unavailable, DeadlineExceeded:
                 pass
             else:
                 raise AssertionError("a silent port has replied")

@@ -420,7 +420,7 @@ async def replaced(world: RaftWorld, node: int, address: str = "") -> None:
             try:
                 await reconfigure(world.replicas[leader], addresses, {}, {node: world.incarnations[node]})
                 return
-            except (NotLeader, Stopped):
+            except NotLeader, Stopped:
                 await asyncio.sleep(0.05)
 
 

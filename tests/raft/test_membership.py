@@ -48,7 +48,7 @@ async def change(
             try:
                 await reconfigure(world.replicas[node], addresses, learning)
                 return
-            except (NotLeader, Stopped):
+            except NotLeader, Stopped:
                 await asyncio.sleep(0.05)
 
 

@@ -132,7 +132,7 @@ def test_no_message_of_one_peer_stops_a_replica_or_changes_what_is_committed(
             elif isinstance(item, Envelope):
                 for envelope in decode_batch("c", 1, encode_batch("c", 1, "a:1", [item]))[1]:
                     raft.step(envelope)
-        except (MalformedBatch, PeerFault, RaftError, ValueError):
+        except MalformedBatch, PeerFault, RaftError, ValueError:
             pass
         process_ready(raft)
         raft.check()

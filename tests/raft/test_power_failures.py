@@ -10,7 +10,6 @@ import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -25,7 +24,6 @@ from shardkv.raft.wal import RecoveredLog, open_wal
 from tests.helpers.power import Killed, Power, eio, kill
 from tests.sim.checks.raft_files import segment_names
 
-T = TypeVar("T")
 FIRST = "wal-0000000000000001.log"
 SECOND = "wal-0000000000000002.log"
 
@@ -40,7 +38,7 @@ def entry(index: int, term: int = 1) -> Entry:
     return Entry(index, term, EntryKind.COMMAND, b"%d:" % index + b"x" * 40)
 
 
-def use(path: Path, work: Callable[[RealDirectory], Awaitable[T]]) -> T:
+def use[T](path: Path, work: Callable[[RealDirectory], Awaitable[T]]) -> T:
     """Open the directory, work in it, and close it. A `Killed` or a failure ends the work at that point."""
 
     async def main() -> T:

@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -30,14 +29,14 @@ from tests.sim.checks.durability import recover
 from tests.sim.checks.raft_files import segment_names
 from tests.sim.environment.disk import SimDisk, last_batch
 
-T = TypeVar("T")
-
 
 def entry(index: int, term: int = 1, size: int = 40) -> Entry:
     return Entry(index, term, EntryKind.COMMAND, b"%d:" % index + b"x" * size)
 
 
-def on_disk(path: Path, work: Callable[[Wal, RecoveredLog], Awaitable[T]], segment_bytes: int = 1 << 20) -> T:
+def on_disk[T](
+    path: Path, work: Callable[[Wal, RecoveredLog], Awaitable[T]], segment_bytes: int = 1 << 20
+) -> T:
     """Open the log in `path`, let `work` use it, and close it."""
 
     async def main() -> T:

@@ -41,7 +41,7 @@ async def try_to(clerk, *commands):
             for command in commands:
                 queue.add(command, b"0/")
             encode(await queue.execute(clerk, (), 2), 2)
-    except (CommandError, ShardKVError):
+    except CommandError, ShardKVError:
         pass
 
 

@@ -125,7 +125,7 @@ class Walk:
     def accepts_writes(self):
         try:
             self.clerk.put(b"probe", b"")
-        except (OutOfSpace, OutcomeUnknown):
+        except OutOfSpace, OutcomeUnknown:
             return False
         return True
 

@@ -288,5 +288,5 @@ def until_writes_are_accepted(clerk: ShardClerk) -> None:
         try:
             clerk.put("after", "3")
             return
-        except (OutOfSpace, OutcomeUnknown):
+        except OutOfSpace, OutcomeUnknown:
             assert time.monotonic() < end, "the group stayed read-only"

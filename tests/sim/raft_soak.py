@@ -44,7 +44,7 @@ class Proposals:
         try:
             await self._world.replicas[node].propose(value.encode())
             self.acknowledged.append(value)
-        except (RaftError, KeyError):
+        except RaftError, KeyError:
             # The proposal was rejected or its outcome is unknown. A KeyError means that the replica has died.
             pass
 

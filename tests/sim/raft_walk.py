@@ -281,7 +281,7 @@ class Walk(Cores):
         target = Membership(wanted) if wanted <= known else Membership(now.voters, learners=wanted - now.voters)
         try:
             replica.core.change_membership(target)
-        except (RaftError, ValueError):
+        except RaftError, ValueError:
             return
         self._process_ready(replica)
 

@@ -108,7 +108,7 @@ async def scenario(seed: int, printing: Callable[[str], None] | None = None) -> 
     try:
         with mock.patch.object(group, "SnapshotService", partial(SnapshotService, options=options)):
             return await _scenario(world, rng, seed)
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         world.check_failures()  # A failure inside a replica is the better explanation.
         raise
 

@@ -175,7 +175,7 @@ async def scenario(
     try:
         with small_bounds() if auto else contextlib.nullcontext(), short_session_pages(seed):
             return await _scenario(world, rng, seed, steps)
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         world.check_failures()  # A failure inside a replica is the better explanation.
         raise
 

@@ -9,7 +9,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import wraps
 from pathlib import Path
-from typing import ParamSpec
 
 import pytest
 from rocksdict import WriteBatch
@@ -22,10 +21,8 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import FaultReporter
 from tests.sim.raft.group import RaftWorld, in_world
 
-P = ParamSpec("P")
 
-
-def on_a_loop(scenario: Callable[P, Awaitable[None]]) -> Callable[P, None]:
+def on_a_loop[**P](scenario: Callable[P, Awaitable[None]]) -> Callable[P, None]:
     @wraps(scenario)
     def run(*arguments: P.args, **named: P.kwargs) -> None:
         async def whole() -> None:

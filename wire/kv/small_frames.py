@@ -101,7 +101,7 @@ def _count_appends(frame: bytes, limits: Limits, mergeable: bytes) -> int | None
             if len(kinds) > MAX_SMALL_OPERATIONS:
                 return None
         header = frames.check_frame(frame, WRITE, limits)
-    except (MalformedFrame, struct.error):
+    except MalformedFrame, struct.error:
         return None
     other_kinds = kinds.translate(None, mergeable)  # This deletes the mergeable kinds.
     if other_kinds or not header.plain:

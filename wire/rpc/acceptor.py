@@ -362,7 +362,7 @@ class ListeningSockets:
         for _ in range(OPTIONS.accept_batch):
             try:
                 accepted, address = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 self._pause(error)

@@ -13,9 +13,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
 
 MAX_SKIPPED = 16  # The maximum number of busy items that one eviction skips.
 
@@ -25,7 +22,7 @@ CONNECTION: ContextVar[Hashable] = ContextVar("CONNECTION", default=None)
 """What identifies the connection of the request that a server is handling, if it came over one."""
 
 
-class FairPool(Generic[T]):
+class FairPool[T: Hashable]:
     """A set of weighted items (connections, weighted by their file descriptors) with a total `capacity`.
 
     The eviction candidate is the oldest item of the owner with the largest weight. A limited number of busy

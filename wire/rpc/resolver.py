@@ -22,13 +22,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address
 from queue import Empty, SimpleQueue
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shardkv.wire.util import tasks
 from shardkv.wire.util.daemon_calls import start_daemon, unpatched
 from shardkv.wire.util.fork_guard import no_fork
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -207,7 +205,7 @@ class Resolver:
             self._known.pop(host, None)
 
 
-def _store(table: dict[str, T], host: str, entry: T) -> None:
+def _store[T](table: dict[str, T], host: str, entry: T) -> None:
     """Set an entry. A new one displaces the first if the table is full."""
     table[host] = entry
     if len(table) > OPTIONS.max_names:
@@ -215,7 +213,7 @@ def _store(table: dict[str, T], host: str, entry: T) -> None:
         table.pop(first, None)
 
 
-class _PerProcess(Generic[T]):
+class _PerProcess[T]:
     """State that refers to threads, and so begins anew in a forked child, also if C code has made the fork."""
 
     def __init__(self, create: Callable[[], T]) -> None:

@@ -18,12 +18,9 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from shardkv.wire.rpc.fairness import FairPool
 from shardkv.wire.util.limits import TokenBucket
-
-T = TypeVar("T", bound=Hashable)
 
 
 @dataclass(frozen=True)
@@ -69,7 +66,7 @@ PROXY_OPTIONS = HandshakeOptions(
 )
 
 
-class _Queue(Generic[T]):
+class _Queue[T: Hashable]:
     """A rate-limited queue of handshakes that serves its sources in round-robin order."""
 
     def __init__(self, per_second: float, burst: float, now: float) -> None:
@@ -89,7 +86,7 @@ class _Queue(Generic[T]):
         return item, source
 
 
-class HandshakeScheduler(Generic[T]):
+class HandshakeScheduler[T: Hashable]:
     """Calls `begin` for each added item when it is admitted, and `drop` for one that must give up its slot."""
 
     def __init__(

@@ -67,7 +67,7 @@ def is_authority(certificate: x509.Certificate) -> bool:
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 
@@ -101,7 +101,7 @@ def fingerprint(authority: x509.Certificate) -> str:
     """Identify a CA by its name and key, which stay the same when its certificate is renewed."""
     try:
         key = authority.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = authority.tbs_certificate_bytes  # These bytes include the key that cannot be parsed.
     return blake2b(authority.subject.public_bytes() + key, digest_size=FINGERPRINT_BYTES).hexdigest()
 

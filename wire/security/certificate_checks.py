@@ -325,7 +325,7 @@ def _handshake_defect(
     else:
         try:
             client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
-        except (ValueError, ssl.SSLError):
+        except ValueError, ssl.SSLError:
             text = f"no certificate can be valid for the host {host!r}: use another name"
             return Defect(DefectKind.HOST, text)
     server_end = server.wrap_bio(to_server, to_client, server_side=True)
@@ -433,7 +433,7 @@ def _has_key_for_grpc(certificate: Certificate) -> bool:
 
     try:
         key = certificate.public_key()
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return False
     if isinstance(key, ec.EllipticCurvePublicKey):
         return key.curve.name in _GRPC_CURVES

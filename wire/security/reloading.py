@@ -24,13 +24,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shardkv.wire.security.tls_contexts import BadCertificate, Tls, paths_of, with_absolute_paths
 from shardkv.wire.util.daemon_calls import DaemonCalls
 from shardkv.wire.util.fork_guard import no_fork
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -83,7 +81,7 @@ class _Failure:
 
 
 @dataclass(frozen=True, slots=True)
-class _State(Generic[T]):
+class _State[T]:
     """What is in use, and the version of the files from which it was loaded."""
 
     loaded: T
@@ -91,7 +89,7 @@ class _State(Generic[T]):
     failure: _Failure | None = None
 
 
-class Reloader(Generic[T]):
+class Reloader[T]:
     """Holds what was loaded from the last good version of some TLS files."""
 
     def __init__(

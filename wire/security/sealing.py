@@ -64,7 +64,7 @@ def unseal_strictly(secrets: Iterable[str], purpose: str, data: bytes) -> bytes:
         raise ValueError("the data is encrypted with a secret that is not known here")
     try:
         return AESGCM(_derive_key(secret, purpose)).decrypt(nonce, data[_HEADER_BYTES + NONCE_BYTES :], header)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise ValueError("the data cannot be decrypted: it is corrupt or was changed") from None
 
 

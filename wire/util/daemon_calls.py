@@ -13,12 +13,10 @@ import sys
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class DaemonCalls(Generic[T]):
+class DaemonCalls[T]:
     """Runs calls on daemon threads. Concurrent calls with one key on one event loop share a thread, so retries
     during an outage do not pile up threads.
     """

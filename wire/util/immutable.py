@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import dataclass_transform
 
 
 @dataclass_transform(frozen_default=True)
-def immutable(cls: type[T]) -> type[T]:
+def immutable[T](cls: type[T]) -> type[T]:
     """Make `cls` a slotted dataclass that is frozen for mypy, but not at run time.
 
     With `frozen=True`, the constructor would call `object.__setattr__` for each field. A single put creates

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def shielded(work: asyncio.Future[T]) -> T:
+async def shielded[T](work: asyncio.Future[T]) -> T:
     """Await `work` without cancelling it if this caller is cancelled.
 
     `asyncio.shield` reports a later error of the work as a bug if its caller was

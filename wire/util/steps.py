@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable, Generator, Sequence
 from typing import TypeVar
 
-T = TypeVar("T")
 R = TypeVar("R")
 
 Steps = Generator[None, None, R]
@@ -20,7 +19,7 @@ ITEMS_PER_STEP = 1000  # This suits items that take a few microseconds each.
 BYTES_PER_STEP = 1 << 20  # This suits copies and checksums.
 
 
-def run_at_once(steps: Steps[R]) -> R:
+def run_at_once[R](steps: Steps[R]) -> R:
     """Run all steps without a pause."""
     try:
         while True:
@@ -29,7 +28,7 @@ def run_at_once(steps: Steps[R]) -> R:
         return end.value
 
 
-async def run_in_steps(steps: Steps[R]) -> R:
+async def run_in_steps[R](steps: Steps[R]) -> R:
     """Run the first step now, and then one in each iteration of the event loop."""
     try:
         while True:
@@ -39,7 +38,7 @@ async def run_in_steps(steps: Steps[R]) -> R:
         return end.value
 
 
-def map_batches(
+def map_batches[T, R](
     convert: Callable[[Sequence[T]], R], items: Sequence[T], batch_size: int = ITEMS_PER_STEP
 ) -> Steps[list[R]]:
     """Convert one batch of the items in each step. Returns the result of each batch."""

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
@@ -30,7 +28,7 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
     await asyncio.gather(*(task for task in tasks if task is not None), return_exceptions=True)
 
 
-async def run_each(items: Collection[T], work: Callable[[T], Awaitable[object]], limit: int) -> None:
+async def run_each[T](items: Collection[T], work: Callable[[T], Awaitable[object]], limit: int) -> None:
     """Run `work` on each item, on at most `limit` at once. The first error cancels the rest, and is raised."""
     waiting = iter(items)
 

@@ -194,7 +194,7 @@ class Backup:
             try:
                 await asyncio.gather(*(copy.start() for copy in copies))
                 return config, cut
-            except (SourceLost, SourceDiffers):
+            except SourceLost, SourceDiffers:
                 continue  # The other copies keep running.
             finally:
                 await cancel_and_wait(*following)

@@ -120,7 +120,7 @@ class LogTail:
         while True:
             try:
                 return await read_log(self._dialer, self.addresses, self.last, 0.0, barrier=True)
-            except (SourceLost, MaybeCompacted):
+            except SourceLost, MaybeCompacted:
                 if loop.time() > deadline:
                     raise
             await asyncio.sleep(RETRY_SECONDS)

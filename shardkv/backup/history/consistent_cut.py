@@ -24,7 +24,7 @@ import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.known_levels import check_command_level
@@ -45,7 +45,6 @@ from shardkv.wire.kv.transactions import (
 # This matches the operation kinds of two-phase commit.
 TWO_PHASE_PATTERN = re.compile(b"[" + bytes(TWO_PHASE_KINDS) + b"]")
 
-G = TypeVar("G", bound=Hashable)
 ParticipantId = tuple[bytes, int]  # A participant is identified by a session and a sequence number.
 
 
@@ -138,7 +137,9 @@ def _add_events(section: frames.Section, events: EntryEvents) -> None:
             pass  # The operation had no effect.
 
 
-def consistent_cut(cutoffs: Mapping[G, Index], events: Mapping[G, Sequence[EntryEvents]]) -> dict[G, Index]:
+def consistent_cut[G: Hashable](
+    cutoffs: Mapping[G, Index], events: Mapping[G, Sequence[EntryEvents]]
+) -> dict[G, Index]:
     """Extend the cutoffs until no group depends on an entry that another group lacks.
 
     `events` has the events of each log around its cutoff, in order.
@@ -158,7 +159,7 @@ def consistent_cut(cutoffs: Mapping[G, Index], events: Mapping[G, Sequence[Entry
     return extended
 
 
-def committed_transactions(
+def committed_transactions[G: Hashable](
     cutoffs: Mapping[G, Index],
     events: Mapping[G, Sequence[EntryEvents]],
     waiting: Mapping[ParticipantId, ParticipantList],

@@ -210,9 +210,7 @@ class History:
         """The segments that have any entry in (after, until]."""
         return [each for each in self.segments if max(after + 1, each.first) <= min(until, each.last)]
 
-    def entries(
-        self, store: Store, after: Index, until: Index
-    ) -> AsyncGenerator[Sequence[pb.LoggedEntry], None]:
+    def entries(self, store: Store, after: Index, until: Index) -> AsyncGenerator[Sequence[pb.LoggedEntry]]:
         """Yield all entries in (after, until], and possibly some around them. Raises Damaged."""
         return _read_segments(store, self._segments_with(after, until))
 
@@ -279,7 +277,7 @@ class History:
         return Cutoff(last)
 
 
-def _read_segments(store: Store, segments: Sequence[Segment]) -> AsyncGenerator[Sequence[pb.LoggedEntry], None]:
+def _read_segments(store: Store, segments: Sequence[Segment]) -> AsyncGenerator[Sequence[pb.LoggedEntry]]:
     return read_ahead(lambda segment: segment.entries(store), segments, READ_AHEAD_OBJECTS)
 
 

@@ -413,7 +413,7 @@ async def _list_locks_if_reachable(departed: GroupClient) -> Reply:
     try:
         async with asyncio.timeout(OPTIONS.departed_timeout_seconds):
             return await departed.list_locks()
-    except (TimeoutError, BackupError):
+    except TimeoutError, BackupError:
         return Reply()
 
 

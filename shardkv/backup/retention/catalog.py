@@ -151,9 +151,7 @@ async def verify(
             )
 
 
-async def fetch_chunks(
-    store: Store, digests: Iterable[str], check_names: bool = True
-) -> AsyncGenerator[bytes, None]:
+async def fetch_chunks(store: Store, digests: Iterable[str], check_names: bool = True) -> AsyncGenerator[bytes]:
     """Yield the contents of chunks in order, with read-ahead. Raises BackupError."""
     waiting: list[asyncio.Task[bytes]] = []
     try:

@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from shardkv.backup.stores.store import Store, StoreFull
-
-T = TypeVar("T")
 
 RESERVE_NAME = "shardkv-reserve"
 RESERVE_BYTES = 64 << 10  # This suffices for a few small files and their directory.
@@ -23,7 +20,7 @@ async def write_reserve(store: Store) -> None:
     await store.plain.put_new(RESERVE_NAME, os.urandom(RESERVE_BYTES))  # No store can compress these bytes.
 
 
-async def write_with_reserve(store: Store, write: Callable[[], Awaitable[T]]) -> T:
+async def write_with_reserve[T](store: Store, write: Callable[[], Awaitable[T]]) -> T:
     """Call `write`, and if the store is full, call it again without the reserve. Raises BackupError."""
     try:
         return await write()

@@ -135,5 +135,5 @@ async def read_config(store: Store, manifest: Manifest) -> pb.Config:
         return pb.Config()
     try:
         return pb.ExportedState.FromString(await store.get_chunk(manifest.controllers)).config
-    except (Damaged, DecodeError):
+    except Damaged, DecodeError:
         return pb.Config()

@@ -160,7 +160,7 @@ class ObjectStore(Store):
                 await obstore.delete_async(self._without_retries, name)
             except MISSING:
                 pass  # Another run has already deleted it.
-            except (BaseError, OSError):
+            except BaseError, OSError:
                 self.unconfirmed_deletions += 1
                 raise
 
@@ -171,7 +171,7 @@ class ObjectStore(Store):
             try:
                 await obstore.delete_async(self._bulk, list(names))
                 return len(names)
-            except (BaseError, OSError):
+            except BaseError, OSError:
                 # Stores without bulk deletion reply in various ways, and a request can also fail for only some
                 # objects. Single deletions work everywhere, outlast an outage, and name the object that fails.
                 self._single_deletions_left = len(names)

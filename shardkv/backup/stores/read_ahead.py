@@ -5,17 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.wire.util.tasks import cancel_and_wait
 
-K = TypeVar("K")
-T = TypeVar("T")
 
-
-async def read_ahead(
+async def read_ahead[K, T](
     read: Callable[[K], Coroutine[Any, Any, T]], keys: Iterable[K], window: int
-) -> AsyncGenerator[T, None]:
+) -> AsyncGenerator[T]:
     """Yield `read(key)` for each key in order, with at most `window` reads running or waiting to be yielded.
 
     The error of a read is raised in its turn, so a caller that stops earlier never sees it. Such a caller must

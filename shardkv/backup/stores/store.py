@@ -428,7 +428,7 @@ class DirectoryStore(Store):
         """Run `work` on a thread. Raises BackupError with the cause, FileNotFoundError, FileExistsError."""
         try:
             return await asyncio.to_thread(work, self._top / name)
-        except (FileNotFoundError, FileExistsError):
+        except FileNotFoundError, FileExistsError:
             raise
         except OSError as error:
             raise self._error(name, what, error) from None

@@ -10,7 +10,6 @@ of them are named.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import TypeVar
 
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
@@ -22,7 +21,6 @@ from shardkv.wire.util.text import format_ranges, plural
 
 MAX_UNFOLDED_GROUPS = 8  # A cluster with no more groups is shown in full.
 
-_Text = TypeVar("_Text", bound=str)
 _Naming = Callable[[Iterable[Problem]], str]  # This names the subjects of some problems.
 
 
@@ -61,9 +59,9 @@ def fold_problems(overview: Overview, problems: Sequence[Problem], is_piped: boo
     return folded
 
 
-def _by_topic(texts: Iterable[_Text]) -> Iterable[list[_Text]]:
+def _by_topic[Text: str](texts: Iterable[Text]) -> Iterable[list[Text]]:
     """Group the texts, in the order in which each topic first appears."""
-    grouped: dict[Hashable, list[_Text]] = {}
+    grouped: dict[Hashable, list[Text]] = {}
     for text in texts:
         grouped.setdefault(topic_of(text), []).append(text)
     return grouped.values()

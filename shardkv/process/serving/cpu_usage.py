@@ -37,7 +37,7 @@ class CpuSampler:
             all_cpus = STAT.read_text().split("\n", 1)[0]
             # The label is followed by user, nice, system, idle, iowait, irq, softirq and steal.
             ticks = [int(each) for each in all_cpus.split()[1:9]]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0, 0
         idle_and_iowait = ticks[3:5]
         return sum(idle_and_iowait), sum(ticks)

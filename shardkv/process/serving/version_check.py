@@ -86,5 +86,5 @@ async def _status_at(dialer: Dialer, gid: int, address: str) -> ReplicaStatus | 
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             return await request_status(dialer, address, method, TIMEOUT_SECONDS, payload)
-    except (TimeoutError, Unreachable, HandshakeFailed, ValueError):
+    except TimeoutError, Unreachable, HandshakeFailed, ValueError:
         return None

@@ -191,7 +191,7 @@ def _milliseconds(text: bytes, unit_ms: int = 1) -> int:
     """Parse a time, which may have a fraction as in Lua. Raises CommandError."""
     try:
         return int(float(text) * unit_ms)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise CommandError("ERR value is not a number") from None
 
 
@@ -274,5 +274,5 @@ def evaluate_loaded(arguments: list[bytes], prefix: bytes) -> Work:
     operands = arguments[2:]
     try:
         return script([prefix + key for key in operands[:keys]], operands[keys:], prefix)
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise CommandError("ERR wrong number of keys or arguments for this script") from None

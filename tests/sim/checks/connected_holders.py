@@ -83,7 +83,7 @@ class ConnectedHolders:
         calls.append(call)
         try:
             reply = await self._send(source, target, method, payload, timeout)
-        except (Unreachable, asyncio.CancelledError):
+        except Unreachable, asyncio.CancelledError:
             call.ended = world_time()
             raise
         call.ended = world_time()

@@ -527,6 +527,6 @@ class Faults:
                 case _ if config.groups:
                     await world.move(shard.id, rng.choice(sorted(config.groups)), timeout=ADMIN_SECONDS)
             self.counts[f"admin {kind}"] += 1
-        except (AdminRefused, BadQuery, ControllerUnavailable):
+        except AdminRefused, BadQuery, ControllerUnavailable:
             # The change was invalid for this map, or faults prevented it.
             self.counts["admin request failed"] += 1

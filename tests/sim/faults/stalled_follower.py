@@ -75,7 +75,7 @@ async def _put(clerk: AsyncShardClerk, key: bytes, value: bytes) -> None:
     while await clerk.get(key) != value:
         try:
             await clerk.put(key, value)
-        except (OutcomeUnknown, SessionExpired, OutOfSpace):
+        except OutcomeUnknown, SessionExpired, OutOfSpace:
             # Sessions may live only for seconds, and a replica notices late that an earlier fault has ended.
             await asyncio.sleep(0.1)
 

@@ -244,7 +244,7 @@ class StrikingFaults(Faults):
                     await world.join(self._source, timeout=ADMIN_SECONDS)
                 case _:
                     return False
-        except (AdminRefused, BadQuery, ControllerUnavailable):
+        except AdminRefused, BadQuery, ControllerUnavailable:
             self.counts["admin request failed"] += 1
             return False
         return True

@@ -74,7 +74,7 @@ class Operators:
             except ValueError:
                 self.refused += 1
                 return
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 await asyncio.sleep(0.2)
                 continue
             for other in self.done[begun:]:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TypeVar
 
 from tests.sim.shared.model import IMPOSSIBLE, READS, Operation
-
-T = TypeVar("T")
 
 # Each of these writes has changed nothing if it has this result.
 REFUSALS = {
@@ -26,7 +23,7 @@ def only_observes(operations: Sequence[Operation]) -> bool:
     return all(each.kind in READS or REFUSALS.get(each.kind, each) is each.result for each in operations)
 
 
-def needed_for_failure(items: Sequence[T], fails_with: Callable[[list[T]], bool]) -> list[T]:
+def needed_for_failure[T](items: Sequence[T], fails_with: Callable[[list[T]], bool]) -> list[T]:
     """Remove ever smaller runs of items, as in Zeller's delta debugging, until each remaining one is needed.
 
     Later items go first, so the earliest of several failures remains.

@@ -168,7 +168,7 @@ async def test_single_calls_and_scans_are_strictly_serializable(world: World) ->
                     reads = {each: found.get(each) for each in keys if each[:2] == key[:2]}
             except OutcomeUnknown:
                 outcome = Outcome.UNKNOWN
-            except (DeadlineExceeded, Unavailable):
+            except DeadlineExceeded, Unavailable:
                 outcome = Outcome.NOT_DONE
             known = outcome is not Outcome.UNKNOWN
             history.append(

@@ -77,9 +77,9 @@ class Expiring:
             key = self._rng.choice(keys)
             try:
                 await self._one(clerk, key)
-            except (OutcomeUnknown, SessionExpired):
+            except OutcomeUnknown, SessionExpired:
                 self._known[key] = ExpectedKey(is_sure=False)
-            except (DeadlineExceeded, Unavailable, OutOfSpace):
+            except DeadlineExceeded, Unavailable, OutOfSpace:
                 pass  # The operation was certainly not executed.
             await asyncio.sleep(self._rng.uniform(0, 0.3) * self.pause_factor)
 

@@ -124,7 +124,7 @@ class Lanes:
             async with asyncio.timeout(leave_after):
                 await self._write(call, token, timeout)
             call.outcome = DONE
-        except (OutcomeUnknown, SessionExpired):
+        except OutcomeUnknown, SessionExpired:
             pass
         except ShardKVError:  # This must come before TimeoutError, of which DeadlineExceeded is a subclass.
             call.outcome = NOT_DONE

@@ -62,7 +62,7 @@ class Holding:
                         await self._hold(name, lock, host)
             except LockLost:
                 self.lost += 1
-            except (ShardKVError, TimeoutError):
+            except ShardKVError, TimeoutError:
                 pass  # The caller did not get the lock.
             await asyncio.sleep(rng.uniform(0, 0.5) * self.pause_factor)
 

@@ -127,7 +127,7 @@ class Workload:
                 case _:
                     await self._scan(clerk)
                     return
-        except (OutcomeUnknown, SessionExpired):
+        except OutcomeUnknown, SessionExpired:
             # After SessionExpired, an earlier attempt may have been executed.
             self.unknown += 1
             self.history.append(Operation(kind, key, argument, None, called))
@@ -171,7 +171,7 @@ class Workload:
                     )
                     last = key
                     found[key] = value
-        except (DeadlineExceeded, Unavailable):
+        except DeadlineExceeded, Unavailable:
             return
         for key in self.keys + self.counters:
             if keys_only:

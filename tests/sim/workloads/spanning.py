@@ -129,11 +129,11 @@ class Spanning(Transacting):
         self._running[name] = reads, appends
         try:
             await call
-        except (OutcomeUnknown, SessionExpired):
+        except OutcomeUnknown, SessionExpired:
             # If its appends exist in the end, it has committed, and so its reads count too.
             self.history.append(Appended(name, called, inf, Outcome.UNKNOWN, reads, appends))
             return False
-        except (DeadlineExceeded, OutOfSpace, TransactionConflict, Unavailable):
+        except DeadlineExceeded, OutOfSpace, TransactionConflict, Unavailable:
             self.history.append(Appended(name, called, world_time(), Outcome.NOT_DONE, reads, appends))
             return False
         finally:

@@ -85,7 +85,7 @@ class Transacting:
             outcome = Outcome.UNKNOWN
         except ClerkClosed:
             return False
-        except (DeadlineExceeded, Unavailable, OutOfSpace):
+        except DeadlineExceeded, Unavailable, OutOfSpace:
             outcome = Outcome.NOT_DONE
         except Changed:
             outcome = Outcome.NOT_DONE

@@ -226,7 +226,7 @@ class Versioning:
                     version = rng.choice([version, *sorted(self._values[key])[-3:]])
                 calls = [self._call(clerk, key, version) for _ in range(rng.choice([1, 2, 2]))]
                 await asyncio.gather(*calls)
-            except (DeadlineExceeded, Unavailable):
+            except DeadlineExceeded, Unavailable:
                 pass
             await asyncio.sleep(rng.uniform(0, 0.4) * self.pause_factor)
 
@@ -283,7 +283,7 @@ class Versioning:
                 require(consumer.began < self.logs_lost_until, NotExactlyOnce, f"no log was lost: {error}")
                 self.counts["watches that ended with ChangesLost"] += 1
                 self._consumers[number] = Consumer(consumer.prefix)
-            except (DeadlineExceeded, Unavailable):
+            except DeadlineExceeded, Unavailable:
                 pass  # The watch resumes once the cluster replies.
             await asyncio.sleep(0.1 if self._is_catching_up else self._rng.choice([0, 0, 1, 4]))
 

@@ -102,7 +102,7 @@ class Watching:
         while not self._stop:
             try:
                 await clerk.incr(self._rng.choice(keys))
-            except (OutcomeUnknown, SessionExpired, DeadlineExceeded, Unavailable, OutOfSpace):
+            except OutcomeUnknown, SessionExpired, DeadlineExceeded, Unavailable, OutOfSpace:
                 pass  # If the increment took effect, the watchers will see it.
             await asyncio.sleep(self._rng.uniform(0, 0.3) * self.pause_factor)
 
@@ -119,7 +119,7 @@ class Watching:
                         break
                 await changes.aclose()
                 await asyncio.sleep(self._rng.choice([0, 0, 1, 3]))
-            except (DeadlineExceeded, Unavailable):
+            except DeadlineExceeded, Unavailable:
                 await asyncio.sleep(0.1)  # The watch restarts once the cluster replies.
 
 
