@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple, Self
 
+from shardkv.client.core.requests import DEFAULT_TIMEOUT, check_controllers, check_default_timeout
 from shardkv.client.errors import OutcomeUnknown
-from shardkv.client.requests import DEFAULT_TIMEOUT, check_controllers, check_default_timeout
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.secrets import parse_secret_file

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Generic
 
+from shardkv.client.core.requests import Request, ScanPager
 from shardkv.client.generics import ValueT
-from shardkv.client.requests import Request, ScanPager
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import WireEntry, unpack_entry
 from shardkv.wire.kv.frames import ENTRIES, RANGE, RANGE_BACK, Status

@@ -10,10 +10,10 @@ from shardkv.client.change_history.clock_error import ClockProbe
 from shardkv.client.change_history.pager import HistoryPager, PastChange
 from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.renewals import RenewalScheduler
-from shardkv.client.core import CLOSE_SECONDS, AfterCallers, ClerkCore
+from shardkv.client.core.clerk_core import CLOSE_SECONDS, AfterCallers, ClerkCore
+from shardkv.client.core.runtime.restarting import RestartingTask
 from shardkv.client.errors import ClerkClosed
 from shardkv.client.queues.clock import JobClock
-from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
 from shardkv.client.snapshots.client import SnapshotClient
 from shardkv.client.watches.manager import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode

@@ -10,14 +10,14 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from shardkv.client._async.clerk import AsyncShardClerk
+from shardkv.client._async.snapshots import AsyncSnapshot
 from shardkv.client._sync.clerk import ShardClerk
-from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client.core.operations import OperationFactory
+from shardkv.client.core.pipelining import execute_batch
+from shardkv.client.core.requests import Request, Write
+from shardkv.client.core.runtime.waiting import LoopCall
 from shardkv.client.extended_core import ExtendedCore
-from shardkv.client.operations import OperationFactory
-from shardkv.client.pipelining import execute_batch
-from shardkv.client.requests import Request, Write
-from shardkv.client.runtime.waiting import LoopCall
-from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.snapshots.handle import SnapshotHandle
 
 # Its result is None if all writes were applied, and otherwise the first error.

@@ -16,14 +16,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 MADE = {
-    "client/namespace/api.py": "client/_sync/namespaces.py",
-    "client/keys.py": "client/_sync/keys.py",
-    "client/single_keys.py": "client/_sync/single_keys.py",
-    "client/queues/api.py": "client/_sync/queues.py",
-    "client/clerk.py": "client/_sync/clerk.py",
-    "client/snapshots/api.py": "client/_sync/snapshots.py",
-    "client/txn/api.py": "client/_sync/transactions.py",
-    "client/undo/api.py": "client/_sync/undo.py",
+    "client/_async/namespaces.py": "client/_sync/namespaces.py",
+    "client/_async/keys.py": "client/_sync/keys.py",
+    "client/_async/single_keys.py": "client/_sync/single_keys.py",
+    "client/_async/queues.py": "client/_sync/queues.py",
+    "client/_async/clerk.py": "client/_sync/clerk.py",
+    "client/_async/snapshots.py": "client/_sync/snapshots.py",
+    "client/_async/transactions.py": "client/_sync/transactions.py",
+    "client/_async/undo.py": "client/_sync/undo.py",
     "shardkv/admin/api.py": "shardkv/admin/_sync_api.py",
 }
 

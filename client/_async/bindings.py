@@ -18,12 +18,12 @@ from sys import is_finalizing
 from threading import get_ident
 from weakref import WeakSet, ref
 
+from shardkv.client.core.limits import LimitLearner, limits_for_tasks
+from shardkv.client.core.orphans import UnresolvedWrite
+from shardkv.client.core.runtime import forks
+from shardkv.client.core.runtime.waiting import LoopCall
 from shardkv.client.errors import ClerkClosed, ForkedClerk
 from shardkv.client.extended_core import ExtendedCore
-from shardkv.client.limits import LimitLearner, limits_for_tasks
-from shardkv.client.orphans import UnresolvedWrite
-from shardkv.client.runtime import forks
-from shardkv.client.runtime.waiting import LoopCall
 from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.interface import Dialer

@@ -1,7 +1,7 @@
 """The asyncio driver: connects tasks to the clerk's core on their event loop.
 
 A driver turns a call into an operation with a deadline, and waits for its result. `client/_sync/driver.py` is
-the driver for threads. The API itself begins in `client/clerk.py`. It is written for asyncio, and
+the driver for threads. The API itself begins in `client/_async/clerk.py`. It is written for asyncio, and
 `scripts/unasync.py` generates the blocking version from it.
 """
 
@@ -15,13 +15,13 @@ from random import Random
 from typing import Any, Self, TypeVar
 
 from shardkv.client._async.bindings import Bindings
+from shardkv.client.core.limits import LearnedLimits
+from shardkv.client.core.operations import WRITE_TRAFFIC, Operation, OperationFactory
+from shardkv.client.core.requests import DEFAULT_TIMEOUT, Request, check_seconds
+from shardkv.client.core.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import OutcomeUnknown, ShardKVError
 from shardkv.client.extended_core import ExtendedCore
-from shardkv.client.limits import LearnedLimits
-from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
-from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
-from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.dialer import TcpDialer

@@ -10,12 +10,12 @@ The class statement below lists the parts of a clerk. Its paths are those of the
 `client/`, from which the blocking ones are generated. To see how a call works, begin with `put` in
 `single_keys.py`.
 
-Each call becomes an operation, which the driver passes to the clerk's core (`core.py`). The core routes it to
-the Raft group that has the key, batches it with other operations for that group, and retries it.
+Each call becomes an operation, which the driver passes to the clerk's core (`core/clerk_core.py`). The core
+routes it to the Raft group that has the key, batches it with other operations for that group, and retries it.
 `operations.py` explains why writes take effect only once, and in order for each key. docs/client.md explains
 errors, timeouts and cancelled calls.
 
-GENERATED from `client/clerk.py` by `scripts/unasync.py`: edit that file, not this one.
+GENERATED from `client/_async/clerk.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from shardkv.client._sync.undo import Undo
 
 # Each part inherits from the parts that it calls, so it must stand before them here.
 class ShardClerk(
-    Namespaces,  # `namespace/api.py`: namespace, a typed view of all the calls below.
-    Queues,  # `queues/api.py`: queue.
+    Namespaces,  # `_sync/namespaces.py`: namespace, a typed view of all the calls below.
+    Queues,  # `_sync/queues.py`: queue.
     Keys,  # `keys.py`: scan, count, delete_range, multi_get, pop, batch, watch, lock and others.
-    Undo,  # `undo/api.py`: undo.
-    Transactions,  # `txn/api.py`: atomic, transaction, transact, transactional, read_atomic, settle.
-    Snapshots,  # `snapshots/api.py`: snapshot.
+    Undo,  # `_sync/undo.py`: undo.
+    Transactions,  # `_sync/transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
+    Snapshots,  # `_sync/snapshots.py`: snapshot.
     SingleKeys,  # `single_keys.py`: get, put, delete, cas, incr and the other calls on one key.
     Driver,  # `_sync/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):

@@ -1,11 +1,11 @@
 """The blocking driver: connects an application's threads to a clerk's core, which runs on a background thread.
 
-A caller puts its operation into a queue and waits (`client/runtime/waiting.py`). The background thread is woken
-once for everything that has queued up meanwhile, so the calls of many threads share frames.
+A caller puts its operation into a queue and waits (`client/core/runtime/waiting.py`). The background thread is
+woken once for everything that has queued up meanwhile, so the calls of many threads share frames.
 `client/_async/driver.py` is the driver for asyncio.
 
 A lone caller skips that hand-off: it sends its frame and waits for the reply on its own thread
-(`client/transport/direct.py`). The background thread takes over if that gives no result.
+(`client/core/transport/direct.py`). The background thread takes over if that gives no result.
 
 The background thread does not exist in a forked child. There, a clerk abandons its core, and opens a new one on
 first use, with new connections and session ids.
@@ -31,18 +31,18 @@ from threading import get_ident
 from typing import Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, ref
 
-from shardkv.client.core import ClerkCore
+from shardkv.client.core.clerk_core import ClerkCore
+from shardkv.client.core.limits import LearnedLimits
+from shardkv.client.core.operations import READ_TRAFFIC, WRITE_TRAFFIC, Operation, OperationFactory
+from shardkv.client.core.requests import DEFAULT_TIMEOUT, Request, check_seconds
+from shardkv.client.core.runtime import forks
+from shardkv.client.core.runtime.waiting import LoopCall, Wakeup
+from shardkv.client.core.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result
+from shardkv.client.core.transport.dispatcher import BATCHER_OPTIONS
+from shardkv.client.core.transport.lanes import OperationMaker, bulk_maker, is_large_call
+from shardkv.client.core.transport.options import DirectOptions
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
-from shardkv.client.limits import LearnedLimits
-from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, Operation, OperationFactory
-from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
-from shardkv.client.runtime import forks
-from shardkv.client.runtime.waiting import LoopCall, Wakeup
-from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result
-from shardkv.client.transport.dispatcher import BATCHER_OPTIONS
-from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
-from shardkv.client.transport.options import DirectOptions
 from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.blocking_stream import BlockingStream

@@ -8,7 +8,7 @@
 This module checks the arguments, and builds the transactions that include the program's own writes. Everything
 else runs on the event loop of the clerk's core (`client/queues/`).
 
-GENERATED from `client/queues/api.py` by `scripts/unasync.py`: edit that file, not this one.
+GENERATED from `client/_async/queues.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from typing import Any, Generic, Self, TypeVar, overload
 from shardkv.client._sync.keys import Keys
 from shardkv.client._sync.transactions import Atomic, fetch_limits_for
 from shardkv.client.coordination.leases import DEFAULT_TTL
-from shardkv.client.deadlines import clean_up_timeout
+from shardkv.client.core.deadlines import clean_up_timeout
+from shardkv.client.core.requests import Key, Ttl, check_key, check_seconds, quoted
 from shardkv.client.errors import BadRequest, ClerkClosed, OutcomeUnknown, TransactionConflict
 from shardkv.client.generics import ValueT
 from shardkv.client.namespace.codecs import BYTES, Codec
@@ -54,7 +55,6 @@ from shardkv.client.queues.options import (
 from shardkv.client.queues.store import Store
 from shardkv.client.queues.worker import TakenJob, log_burial
 from shardkv.client.queues.workers import Workers
-from shardkv.client.requests import Key, Ttl, check_key, check_seconds, quoted
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 T = TypeVar("T")

@@ -3,7 +3,7 @@
 They use no feature, so this part is a working clerk by itself. Commands such as `shardkv get` create only this
 part, because importing the others would take most of their time. Keep its imports few.
 
-GENERATED from `client/single_keys.py` by `scripts/unasync.py`: edit that file, not this one.
+GENERATED from `client/_async/single_keys.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations
@@ -13,15 +13,14 @@ from functools import partial
 from typing import overload
 
 from shardkv.client._sync.driver import Driver
-from shardkv.client.entries import Entry, entries_by_key, to_entry
-from shardkv.client.operations import (
+from shardkv.client.core.operations import (
     READ_TRAFFIC,
     WRITE_TRAFFIC,
     Consistency,
     TransactionOperation,
     read_traffic,
 )
-from shardkv.client.requests import (
+from shardkv.client.core.requests import (
     K,
     Key,
     Ttl,
@@ -38,6 +37,7 @@ from shardkv.client.requests import (
     value_to_bytes,
     with_ttl,
 )
+from shardkv.client.entries import Entry, entries_by_key, to_entry
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import FOR_READ, WireEntry
 from shardkv.wire.kv.frames import (

@@ -5,7 +5,7 @@
 
 docs/snapshots.md has the guarantees and the limits. The protocol is in `client/snapshots/`.
 
-GENERATED from `client/snapshots/api.py` by `scripts/unasync.py`: edit that file, not this one.
+GENERATED from `client/_async/snapshots.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations
@@ -22,12 +22,7 @@ from typing import Any, Literal, Self, overload
 from weakref import WeakSet
 
 from shardkv.client._sync.driver import Driver
-from shardkv.client.entries import Entry, EntryPager
-from shardkv.client.errors import ShardKVError, SnapshotExpired
-from shardkv.client.extended_core import ExtendedCore
-from shardkv.client.ranges.fan_out import probe_count
-from shardkv.client.ranges.listing import ListPager
-from shardkv.client.requests import (
+from shardkv.client.core.requests import (
     K,
     Key,
     Request,
@@ -38,6 +33,11 @@ from shardkv.client.requests import (
     key_range,
     scan_range,
 )
+from shardkv.client.entries import Entry, EntryPager
+from shardkv.client.errors import ShardKVError, SnapshotExpired
+from shardkv.client.extended_core import ExtendedCore
+from shardkv.client.ranges.fan_out import probe_count
+from shardkv.client.ranges.listing import ListPager
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart, ranges_of_bounds, ranges_of_keys
 from shardkv.wire.kv.entries import WireEntry, unpack_entry
 from shardkv.wire.kv.frames import Status

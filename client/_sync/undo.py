@@ -3,7 +3,7 @@
 It reads the history into a plan, checks that nothing is missing or in the way, and then compares and writes the
 keys page by page. The plan and the rules are in `client/undo/`.
 
-GENERATED from `client/undo/api.py` by `scripts/unasync.py`: edit that file, not this one.
+GENERATED from `client/_async/undo.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from datetime import datetime, timedelta
 
 from shardkv.client._sync.transactions import Transactions
 from shardkv.client.change_history.pager import shifted, to_absolute
+from shardkv.client.core.operations import WRITE_TRAFFIC
+from shardkv.client.core.requests import Key, check_seconds, quoted, watch_range
 from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost, TransactionTooLarge, UndoConflict
-from shardkv.client.operations import WRITE_TRAFFIC
-from shardkv.client.requests import Key, check_seconds, quoted, watch_range
 from shardkv.client.txn.atomic import check_body
 from shardkv.client.undo.checks import NO_DETAILS_WARNING, check_complete, check_gap
 from shardkv.client.undo.conflicts import Conflicts

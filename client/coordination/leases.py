@@ -29,7 +29,13 @@ from typing import Protocol
 
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.coordination.renewals import RenewalScheduler
-from shardkv.client.deadlines import clean_up_timeout
+from shardkv.client.core.deadlines import clean_up_timeout
+from shardkv.client.core.operations import LEASE_TRAFFIC, READ_TRAFFIC, WRITE_TRAFFIC, LeaseSession, Operation
+from shardkv.client.core.orphans import Orphans
+from shardkv.client.core.requests import Ttl, check_key, check_seconds, check_value, quoted, ttl_seconds
+from shardkv.client.core.runtime.restarting import RestartingTask
+from shardkv.client.core.transport.certificate_rejections import CertificateSuspected, unless_rejected
+from shardkv.client.core.transport.router import Router
 from shardkv.client.errors import (
     BadRequest,
     Busy,
@@ -41,12 +47,6 @@ from shardkv.client.errors import (
     Unavailable,
     with_certificate_reason,
 )
-from shardkv.client.operations import LEASE_TRAFFIC, READ_TRAFFIC, WRITE_TRAFFIC, LeaseSession, Operation
-from shardkv.client.orphans import Orphans
-from shardkv.client.requests import Ttl, check_key, check_seconds, check_value, quoted, ttl_seconds
-from shardkv.client.runtime._restarting import RestartingTask
-from shardkv.client.transport.certificate_rejections import CertificateSuspected, unless_rejected
-from shardkv.client.transport.router import Router
 from shardkv.client.watches.manager import Reset, WatchBuffer
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.calls import StartCall

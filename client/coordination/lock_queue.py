@@ -14,6 +14,9 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
+from shardkv.client.core.requests import quoted
+from shardkv.client.core.transport.certificate_rejections import CertificateRejections
+from shardkv.client.core.transport.router import Router
 from shardkv.client.errors import (
     BadRequest,
     Busy,
@@ -22,9 +25,6 @@ from shardkv.client.errors import (
     PermissionDenied,
     with_certificate_reason,
 )
-from shardkv.client.requests import quoted
-from shardkv.client.transport.certificate_rejections import CertificateRejections
-from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Code, Rejection, StartCall, Unreachable
 from shardkv.wire.kv.lock_queue import (

@@ -37,9 +37,9 @@ from shardkv.client.coordination.leases import (
 )
 from shardkv.client.coordination.leases import Holder as Holder
 from shardkv.client.coordination.leases import make_lock_request as make_lock_request
+from shardkv.client.core.requests import check_seconds, check_value, quoted
+from shardkv.client.core.runtime.waiting import Event, LoopCall
 from shardkv.client.errors import ClerkClosed, ForkedClerk, LockLost, LockTimeout
-from shardkv.client.requests import check_seconds, check_value, quoted
-from shardkv.client.runtime.waiting import Event, LoopCall
 from shardkv.client.txn.blocks import current_owner, ends_block
 
 

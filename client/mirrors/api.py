@@ -17,13 +17,13 @@ from math import inf
 from time import monotonic
 from typing import Any, Self, cast
 
+from shardkv.client.core.requests import Key, Ttl, quoted, seconds_to_wait, to_bytes, value_to_bytes
 from shardkv.client.entries import Entry
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ShardKVError, Stale
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.mirrors.feed import PairFeed
 from shardkv.client.mirrors.own_writes import OwnWrite
 from shardkv.client.namespace.translation import Translator
-from shardkv.client.requests import Key, Ttl, quoted, seconds_to_wait, to_bytes, value_to_bytes
 from shardkv.client.watches.feeds import CHECK_SECONDS, WatchRequest
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.util import platform

@@ -21,9 +21,9 @@ from typing import Self
 
 from sortedcontainers import SortedList
 
+from shardkv.client.core.operations import READ_TRAFFIC, Operation
 from shardkv.client.errors import ShardKVError
 from shardkv.client.mirrors.own_writes import OwnWrite, OwnWrites
-from shardkv.client.operations import READ_TRAFFIC, Operation
 from shardkv.client.watches.feeds import Feed, WatchRequest
 from shardkv.client.watches.manager import OPTIONS, Reset, WatchBuffer
 from shardkv.wire.kv.frames import TTL, Status

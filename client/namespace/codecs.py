@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, NoReturn, Protocol, TypeVar, runtime_checkable
 
-from shardkv.client.requests import USE_A_CODEC, value_to_bytes
+from shardkv.client.core.requests import USE_A_CODEC, value_to_bytes
 
 V = TypeVar("V")
 

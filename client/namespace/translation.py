@@ -1,4 +1,4 @@
-"""The translation of keys and values behind namespaces. Their API is in `client/namespace/api.py`.
+"""The translation of keys and values behind namespaces. Their API is in `client/_async/namespaces.py`.
 
 A namespace is a typed view of one key prefix, like etcd's namespace package or FoundationDB's subspaces. It
 exists only in the client. It translates each call into one with full keys and encoded values, so it has the
@@ -17,6 +17,19 @@ from sys import maxunicode
 from typing import Any, Generic, TypeVar
 
 from shardkv.client.change_history.pager import PastChange
+from shardkv.client.core.requests import (
+    BatchBuilder,
+    K,
+    Key,
+    OnProgress,
+    Outcome,
+    Ttl,
+    add_cas_by_value,
+    check_keys,
+    key_range,
+    quoted,
+    to_bytes,
+)
 from shardkv.client.entries import Entry
 from shardkv.client.errors import DecodeError, KeyTooLarge
 from shardkv.client.generics import KeyT, ValueT
@@ -29,19 +42,6 @@ from shardkv.client.namespace.unknown_fields import (
     PartialReads,
     found_fields,
     unknown_field_error,
-)
-from shardkv.client.requests import (
-    BatchBuilder,
-    K,
-    Key,
-    OnProgress,
-    Outcome,
-    Ttl,
-    add_cas_by_value,
-    check_keys,
-    key_range,
-    quoted,
-    to_bytes,
 )
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.client.txn.buffer import AsyncTransactionBase, values_read

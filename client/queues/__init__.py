@@ -3,7 +3,7 @@
 Begin with `keys.py`, which has the layout in keys. `claims.py` has the safety argument. A job passes these
 files in order:
 
-    api.py              `AsyncQueue`, whose `put` writes the job's key
+    _async/queues.py              `AsyncQueue`, whose `put` writes the job's key
     clock.py            gives the job its due time and its id
     search.py           finds free jobs at the head of the queue, or waits for one
     worker.py           claims them in one optimistic transaction

@@ -47,13 +47,13 @@ from weakref import ref
 
 from shardkv.client.coordination.leases import OPTIONS as LEASES
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
+from shardkv.client.core.requests import quoted
+from shardkv.client.core.runtime import forks
+from shardkv.client.core.runtime.restarting import RestartingTask
 from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.queues.keys import claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, QueueOptions
 from shardkv.client.queues.store import Reply, Store, StoreTransaction
-from shardkv.client.requests import quoted
-from shardkv.client.runtime import forks
-from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.wire.kv.entries import WireEntry
 from shardkv.wire.util import platform

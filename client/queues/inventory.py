@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from shardkv.client.core.requests import SCAN_PAGE_PAIRS
 from shardkv.client.queues.claims import delete_job
 from shardkv.client.queues.clock import NS_PER_SECOND
 from shardkv.client.queues.keys import JobRange, claim_key, due_ns_of
 from shardkv.client.queues.options import JOBS_PER_COMMIT
 from shardkv.client.queues.store import JobScan, ListedJob, Store
-from shardkv.client.requests import SCAN_PAGE_PAIRS
 
 
 @dataclass(frozen=True, slots=True)

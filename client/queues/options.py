@@ -7,8 +7,8 @@ from datetime import timedelta
 from math import inf
 
 from shardkv.client.coordination.leases import check_lease_ttl
+from shardkv.client.core.requests import Ttl
 from shardkv.client.errors import ValueTooLarge
-from shardkv.client.requests import Ttl
 from shardkv.wire.kv.transactions import MAX_PART_KEYS
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 

@@ -1,7 +1,7 @@
 """A queue's reads and transactions. They run on the event loop of the clerk's core.
 
-The clerk's core (`client/core.py`) routes and retries the requests. Workers (`worker.py`) cannot use the
-clerk's own methods, which belong to the program's threads. `keys.py` describes the three keys of a job: its
+The clerk's core (`client/core/clerk_core.py`) routes and retries the requests. Workers (`worker.py`) cannot use
+the clerk's own methods, which belong to the program's threads. `keys.py` describes the three keys of a job: its
 payload, its claim and its stamp.
 """
 
@@ -12,13 +12,19 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from shardkv.client.core.limits import HIGHEST_LIMITS
+from shardkv.client.core.operations import (
+    READ_TRAFFIC,
+    WRITE_TRAFFIC,
+    ClaimRenewal,
+    Operation,
+    TransactionOperation,
+)
+from shardkv.client.core.requests import SCAN_PAGE_PAIRS, Request, in_windows
 from shardkv.client.entries import entries_by_key
 from shardkv.client.errors import BadRequest
 from shardkv.client.extended_core import ExtendedCore
-from shardkv.client.limits import HIGHEST_LIMITS
-from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, ClaimRenewal, Operation, TransactionOperation
 from shardkv.client.queues.keys import JobRange, Part
-from shardkv.client.requests import SCAN_PAGE_PAIRS, Request, in_windows
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.wire.kv.entries import FOR_READ, WireEntry
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, TTL, Limits, pack_range, unpack_page

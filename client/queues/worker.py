@@ -33,6 +33,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
+from shardkv.client.core.requests import quoted
 from shardkv.client.errors import ClerkClosed, ShardKVError
 from shardkv.client.queues._claim_line import ClaimLine, timeout_after_turn
 from shardkv.client.queues._shared_scans import SharedScans
@@ -41,7 +42,6 @@ from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of,
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH, QueueOptions
 from shardkv.client.queues.search import Search
 from shardkv.client.queues.store import ListedJob, Store, StoreTransaction, version_of
-from shardkv.client.requests import quoted
 from shardkv.wire.kv.versions import ABSENT
 from shardkv.wire.util import platform
 from shardkv.wire.util.text import plural

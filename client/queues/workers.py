@@ -11,12 +11,12 @@ from contextlib import suppress
 from typing import Any
 from weakref import finalize
 
+from shardkv.client.core.runtime import forks
 from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.queues.keys import QueueKeys
 from shardkv.client.queues.options import QueueOptions
 from shardkv.client.queues.store import Store
 from shardkv.client.queues.worker import Worker, closed_queue_error
-from shardkv.client.runtime import forks
 
 
 class Workers:

@@ -1,4 +1,4 @@
-"""Calls on a range of keys, which may span many shards. Their API is in `client/keys.py`.
+"""Calls on a range of keys, which may span many shards. Their API is in `client/_async/keys.py`.
 
 Begin with `fan_out.py`:
 

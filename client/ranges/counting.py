@@ -6,8 +6,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
+from shardkv.client.core.requests import CountPager, OnProgress, Request
 from shardkv.client.ranges.fan_out import OPTIONS, next_width
-from shardkv.client.requests import CountPager, OnProgress, Request
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv.watches import Span
 

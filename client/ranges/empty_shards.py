@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
-from shardkv.client.core import ClerkCore
+from shardkv.client.core.clerk_core import ClerkCore
+from shardkv.client.core.operations import Operation
+from shardkv.client.core.requests import Request
 from shardkv.client.errors import BadRequest, PermissionDenied, ShardKVError
-from shardkv.client.operations import Operation
 from shardkv.client.ranges.fan_out import OPTIONS, pieces_of, probe_count
-from shardkv.client.requests import Request
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, RANGE_BACK, SCAN_OP, TTLS

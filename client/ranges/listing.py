@@ -7,7 +7,7 @@ long as the results of the previous one, so the cost follows the number of resul
 
 from __future__ import annotations
 
-from shardkv.client.requests import SCAN_PAGE_PAIRS, Key, Request, check_limit, to_bytes
+from shardkv.client.core.requests import SCAN_PAGE_PAIRS, Key, Request, check_limit, to_bytes
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, after_prefix
 

@@ -1,1 +1,1 @@
-"""The clerk's side of read snapshots. `api.py` has the calls; the other files take snapshots and read them."""
+"""The clerk's side of read snapshots. `_async/snapshots.py` has the calls; the other files take snapshots and read them."""

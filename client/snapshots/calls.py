@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+from shardkv.client.core.runtime.restarting import RestartingTask
+from shardkv.client.core.transport.router import Router
 from shardkv.client.errors import (
     BadRequest,
     Busy,
@@ -22,8 +24,6 @@ from shardkv.client.errors import (
     with_certificate_reason,
     with_reason,
 )
-from shardkv.client.runtime._restarting import RestartingTask
-from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Code, Rejection, is_from_other_cluster
 from shardkv.wire.rpc.interface import Dialer

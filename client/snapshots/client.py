@@ -14,20 +14,20 @@ from math import inf
 from random import Random
 from weakref import ref
 
+from shardkv.client.core.requests import CountPager, Request
+from shardkv.client.core.runtime.finalizers import call_when_collected
+from shardkv.client.core.runtime.restarting import RestartingTask
+from shardkv.client.core.transport.router import Router
 from shardkv.client.entries import EntryPager
 from shardkv.client.errors import PermissionDenied, ShardKVError, SnapshotExpired, Unavailable, error_for_status
 from shardkv.client.ranges.counting import GroupCount
 from shardkv.client.ranges.empty_shards import probe_for, proves_empty
 from shardkv.client.ranges.fan_out import OPTIONS as FAN_OUT
 from shardkv.client.ranges.fan_out import next_width
-from shardkv.client.requests import CountPager, Request
-from shardkv.client.runtime._restarting import RestartingTask
-from shardkv.client.runtime.finalizers import call_when_collected
 from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator, close_snapshot
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
 from shardkv.client.snapshots.read_ahead import ReadAhead
-from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Rejection
 from shardkv.wire.kv import frames

@@ -14,8 +14,8 @@ from functools import cached_property
 from typing import NamedTuple
 from zlib import crc32
 
+from shardkv.client.core.requests import quoted
 from shardkv.client.errors import PermissionDenied
-from shardkv.client.requests import quoted
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from shardkv.client.core.requests import Request
 from shardkv.client.entries import EntryPager
-from shardkv.client.requests import Request
 from shardkv.client.snapshots.calls import GroupCalls
 
 Pairs = list[tuple[bytes, bytes]]

@@ -22,7 +22,7 @@ from typing import Any, cast
 from weakref import ref
 
 from shardkv.client.coordination.reentry import CallSite
-from shardkv.client.runtime import forks
+from shardkv.client.core.runtime import forks
 
 _open_blocks: dict[object, ref[Block]] = {}  # The last block of each thread or task. It may have ended.
 # These owners do not exist in a forked child, except for the forking thread, whose block is the parent's.

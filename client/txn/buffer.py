@@ -5,7 +5,7 @@ The commit applies all writes if everything that was read is unchanged. Otherwis
 TransactionConflict. A block that raises an exception sends no writes.
 
 Any thread or task may use a transaction until its block ends. The blocking and the async clerk share this
-module. The calls that contact servers are in `client/txn/api.py`.
+module. The calls that contact servers are in `client/_async/transactions.py`.
 """
 
 from __future__ import annotations
@@ -23,18 +23,10 @@ from types import FrameType
 from typing import Any
 
 from shardkv.client.coordination.locks import LockBase, required_lock_lost, required_pair
-from shardkv.client.errors import (
-    Claim,
-    ForkedClerk,
-    OutcomeUnknown,
-    TransactionClosed,
-    TransactionConflict,
-    TransactionMisused,
-    TransactionTooLarge,
-    error_for_status,
-)
-from shardkv.client.limits import for_builders, rechecked_limits
-from shardkv.client.requests import (
+from shardkv.client.core.commit.part_sizes import PART_FILL_BYTES
+from shardkv.client.core.commit.participants import split_to_fit
+from shardkv.client.core.limits import for_builders, rechecked_limits
+from shardkv.client.core.requests import (
     SCAN_PAGE_PAIRS,
     Key,
     Request,
@@ -47,11 +39,19 @@ from shardkv.client.requests import (
     quoted,
     with_ttl,
 )
-from shardkv.client.runtime import forks
-from shardkv.client.txn._part_sizes import PART_FILL_BYTES
+from shardkv.client.core.runtime import forks
+from shardkv.client.errors import (
+    Claim,
+    ForkedClerk,
+    OutcomeUnknown,
+    TransactionClosed,
+    TransactionConflict,
+    TransactionMisused,
+    TransactionTooLarge,
+    error_for_status,
+)
 from shardkv.client.txn._scanned_ranges import ScannedRanges
 from shardkv.client.txn.blocks import Block, current_owner
-from shardkv.client.txn.participants import split_to_fit
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.effects import Effect, apply_write

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from shardkv.client.core.commit.turns import Reservation
+from shardkv.client.core.runtime.finalizers import call_when_collected
 from shardkv.client.errors import ShardKVError
-from shardkv.client.runtime.finalizers import call_when_collected
-from shardkv.client.txn.reservations import Reservation
 
 
 class WaitGuard:

@@ -1,1 +1,1 @@
-"""Reverts the retained changes of a period. `api.py` has the call, and does the network I/O."""
+"""Reverts the retained changes of a period. `_async/undo.py` has the call, and does the network I/O."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from shardkv.client.core.requests import quoted, watch_range
 from shardkv.client.errors import ChangesLost
-from shardkv.client.requests import quoted, watch_range
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.shardctrler.shard_map import Retention
 from shardkv.wire.kv.features import Feature

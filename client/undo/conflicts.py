@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from enum import Enum
 
-from shardkv.client.requests import quoted
+from shardkv.client.core.requests import quoted
 from shardkv.client.undo.checks import KeyNames
 from shardkv.client.undo.records import KeyRecord
 from shardkv.client.undo.results import UndoOutcome

@@ -1,7 +1,8 @@
 """Folds the logged changes of one key into what an undo needs to know about it. This module is pure.
 
-An undo (`api.py`) returns keys to their state before a *period*, in which somebody made a mistake. A key's
-first change in the period supplies that state, and its last logged change the version that it should have now:
+An undo (`_async/undo.py`) returns keys to their state before a *period*, in which somebody made a mistake. A
+key's first change in the period supplies that state, and its last logged change the version that it should have
+now:
 
     in the period   "a" -> "b", version 7     previous = "a"
     in the period   "b" -> "c", version 8     version = 8

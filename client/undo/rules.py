@@ -15,8 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from shardkv.client.core.requests import with_ttl
 from shardkv.client.entries import Entry
-from shardkv.client.requests import with_ttl
 from shardkv.client.undo.records import KeyRecord
 from shardkv.client.undo.results import UndoOutcome
 from shardkv.wire.kv.frames import DELETE, PUT

@@ -16,9 +16,9 @@ from functools import partial
 from math import inf
 from typing import Any, Generic, NoReturn, Self, TypeVar, cast
 
+from shardkv.client.core.requests import seconds_to_wait
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, DecodeError, ShardKVError
 from shardkv.client.namespace.translation import Translator
-from shardkv.client.requests import seconds_to_wait
 from shardkv.client.watches.feeds import CHECK_SECONDS, Feed, WatchRequest
 from shardkv.client.watches.manager import *  # noqa: F403  Programs import the events from this module.
 from shardkv.client.watches.manager import Change as Change

@@ -17,12 +17,12 @@ from functools import partial
 from math import inf
 from typing import Any, Self
 
+from shardkv.client.core.operations import READ_TRAFFIC, Operation
+from shardkv.client.core.requests import Ttl
+from shardkv.client.core.runtime import forks
+from shardkv.client.core.runtime.waiting import Wakeup
 from shardkv.client.errors import Busy, ClerkClosed, DeadlineExceeded, ShardKVError, Stale, Unavailable
 from shardkv.client.extended_core import ExtendedCore
-from shardkv.client.operations import READ_TRAFFIC, Operation
-from shardkv.client.requests import Ttl
-from shardkv.client.runtime import forks
-from shardkv.client.runtime.waiting import Wakeup
 from shardkv.client.watches.manager import (
     DEFAULT_MODE,
     LONG_POLL_SECONDS,

@@ -30,6 +30,10 @@ from math import inf
 from random import Random
 from typing import Generic, NamedTuple
 
+from shardkv.client.core.requests import check_token, quoted
+from shardkv.client.core.runtime.restarting import RestartingTask
+from shardkv.client.core.transport.certificate_rejections import CertificateRejections
+from shardkv.client.core.transport.router import Router
 from shardkv.client.errors import (
     BadRequest,
     ChangesLost,
@@ -40,10 +44,6 @@ from shardkv.client.errors import (
 )
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.ranges.fan_out import next_width, pieces_of
-from shardkv.client.requests import check_token, quoted
-from shardkv.client.runtime._restarting import RestartingTask
-from shardkv.client.transport.certificate_rejections import CertificateRejections
-from shardkv.client.transport.router import Router
 from shardkv.client.watches.outages import WatchOutage
 from shardkv.client.watches.wide_listing import CutSegment
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId

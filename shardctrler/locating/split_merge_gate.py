@@ -7,7 +7,7 @@ about the latest configuration, so it is valid only if no other change has been 
 proposed.
 
 Requests with `force` do not wait. The migration can then no longer be cancelled. Until it has ended, a clerk
-needs seconds to find the keys (`client/transport/reported_shards.py`).
+needs seconds to find the keys (`client/core/transport/reported_shards.py`).
 
 The balancer's operations need not wait either: the load reports show that their shards have arrived
 (`balance/view.py`), and they are rejected if the map has changed since. But splits and merges wait for them, as

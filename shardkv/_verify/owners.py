@@ -6,7 +6,7 @@ subjects that are seldom or never written again, and finds deleted keys that hav
 
 An owner reads through other clerks than it writes, so that no session or connection can hide a stale read. But
 it always writes through the same one. That is how it leaves no key behind: a clerk sends a delete only once the
-servers have applied or fenced off its earlier writes to the key (`client/operation_table.py`).
+servers have applied or fenced off its earlier writes to the key (`client/core/operation_table.py`).
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from shardkv._verify.judge import (
 )
 from shardkv._verify.report import Report
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.client.core.operations import Consistency
 from shardkv.client.internal import ClerkInternals
-from shardkv.client.operations import Consistency
 from shardkv.shardctrler.shard_map import Config, Gid, quote_key
 from shardkv.wire.util.backoff import delay_after
 from shardkv.wire.util.limits import TokenBucket

@@ -14,7 +14,7 @@ from shardkv._verify.owners import Environment, Owner, Pacer, now
 from shardkv._verify.placement import fits, place_site, range_below
 from shardkv._verify.report import OUTAGE_SECONDS, Report, name_group, name_shards
 from shardkv.client import AsyncShardClerk, PermissionDenied
-from shardkv.client.operations import Consistency
+from shardkv.client.core.operations import Consistency
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.util.tasks import cancel_and_wait

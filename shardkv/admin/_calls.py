@@ -28,7 +28,7 @@ from shardkv.admin.results import (
 )
 from shardkv.admin.session import Session
 from shardkv.admin.status import collect_status
-from shardkv.client.requests import check_seconds
+from shardkv.client.core.requests import check_seconds
 from shardkv.observe.collecting.overview import AwaitedShards, Overview
 from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.observe.diagnosing.verdict import health_json

@@ -28,9 +28,9 @@ from shardkv.client import (
     Unavailable,
 )
 from shardkv.client._sync.driver import background_loop
+from shardkv.client.core.requests import DEFAULT_TIMEOUT
+from shardkv.client.core.runtime.waiting import LoopCall
 from shardkv.client.endpoint import ClerkBase
-from shardkv.client.requests import DEFAULT_TIMEOUT
-from shardkv.client.runtime.waiting import LoopCall
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.rpc.dialer import TcpDialer

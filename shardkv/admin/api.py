@@ -9,7 +9,7 @@ from typing import Self
 from shardkv.admin._calls import ChangeCall, query_map, set_pinned, summarize_status
 from shardkv.admin._drivers import AsyncAdminDriver
 from shardkv.admin.results import ClusterStatus, MapChange, ShardMap
-from shardkv.client.requests import Key, to_bytes
+from shardkv.client.core.requests import Key, to_bytes
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.util.address import split_addresses
 

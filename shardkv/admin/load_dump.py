@@ -36,9 +36,9 @@ from shardkv.client import (
     SnapshotExpired,
 )
 from shardkv.client._sync.snapshots import export_entries, take_snapshot
+from shardkv.client.core.limits import HIGHEST_LIMITS
+from shardkv.client.core.requests import check_key, check_value, key_range, with_ttl
 from shardkv.client.internal import StartedBatch, start_batch
-from shardkv.client.limits import HIGHEST_LIMITS
-from shardkv.client.requests import check_key, check_value, key_range, with_ttl
 from shardkv.interchange.distinct_keys import DistinctKeys
 from shardkv.interchange.records import BadRecord, Record, Report, dumped_ttl
 from shardkv.interchange.row_keys import RowKeys

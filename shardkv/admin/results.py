@@ -6,8 +6,8 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from typing import Literal
 
+from shardkv.client.core.requests import Key, to_bytes
 from shardkv.client.errors import ShardKVError
-from shardkv.client.requests import Key, to_bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from shardkv.admin.session import Session
 from shardkv.cli.session import in_session
 from shardkv.client._sync.driver import background_loop
-from shardkv.client.runtime.waiting import LoopCall
+from shardkv.client.core.runtime.waiting import LoopCall
 from shardkv.load.results import INTERVAL_SECONDS, SeenConfig
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 

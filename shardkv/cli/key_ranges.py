@@ -9,7 +9,7 @@ import click
 
 from shardkv.cli.keys import key_bytes
 from shardkv.cli.output import print_line
-from shardkv.client.requests import key_range
+from shardkv.client.core.requests import key_range
 
 if TYPE_CHECKING:
     from shardkv.client._sync.keys import Keys

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import click
 from click.core import ParameterSource
 
-from shardkv.client.requests import DEFAULT_TIMEOUT
+from shardkv.client.core.requests import DEFAULT_TIMEOUT
 from shardkv.shardctrler.client import ControllerUnavailable, no_result_text
 from shardkv.wire.calls import Reason
 from shardkv.wire.rpc.interface import Dialer

@@ -14,7 +14,7 @@ from shardkv.cli.output import warn
 from shardkv.client import ShardClerk
 from shardkv.client._sync.undo import read_clock_lag
 from shardkv.client.change_history.pager import MAX_SKEW_SECONDS, describe_future, shifted, to_wall_ms
-from shardkv.client.requests import watch_range
+from shardkv.client.core.requests import watch_range
 from shardkv.wire.util.text import EPOCH
 
 TIME_HELP = "A duration before now, such as 15m, or a time such as 2026-11-25T12:34:56Z (UTC by default)."

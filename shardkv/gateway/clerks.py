@@ -14,8 +14,9 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from random import Random
 
+from shardkv.client._async.clerk import AsyncShardClerk
 from shardkv.client.change_history.pager import PastChange
-from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client.core.commit.turns import Reservation
 from shardkv.client.errors import (
     BeingRestored,
     Busy,
@@ -35,13 +36,12 @@ from shardkv.client.errors import (
     reason_of,
 )
 from shardkv.client.internal import ClerkInternals
-from shardkv.client.txn.idempotent import transact
-from shardkv.client.txn.reservations import Reservation
 from shardkv.client.watches.api import AsyncWatch
 from shardkv.client.watches.manager import Change, Reset, Synced
 from shardkv.gateway.dispatch import WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.forwarding import Forwarder
+from shardkv.gateway.idempotent import transact
 from shardkv.gateway.local_dialer import CertificateLogin
 from shardkv.gateway.logins import ANONYMOUS, MIN_LOGINS, LoginPool, SingleClient
 from shardkv.gateway.principal import NEEDS_TOKEN, PRINCIPAL, Principal

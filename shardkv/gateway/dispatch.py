@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from shardkv.client.operations import MAX_SMALL_CALL_OPERATIONS
-from shardkv.client.transport.result_sizes import ResultSizes
+from shardkv.client.core.operations import MAX_SMALL_CALL_OPERATIONS
+from shardkv.client.core.transport.result_sizes import ResultSizes
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope, drop_tracebacks
 from shardkv.gateway.forwarding import FOLLOWER_READ, READ, Forwarder
 from shardkv.gateway.local_dialer import rejects_assertion

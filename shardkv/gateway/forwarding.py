@@ -13,8 +13,8 @@ from functools import cached_property
 from random import Random
 from weakref import WeakValueDictionary
 
-from shardkv.client.transport.replica_selector import ReplicaSelector
-from shardkv.client.transport.router import Router
+from shardkv.client.core.transport.replica_selector import ReplicaSelector
+from shardkv.client.core.transport.router import Router
 from shardkv.gateway.bulk_frames import MAX_SMALL_FRAME_BYTES, BulkDialer, SendWindow
 from shardkv.gateway.logins import MIN_LOGINS, LoginPool
 from shardkv.gateway.principal import Principal

@@ -26,10 +26,10 @@ import grpc
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.unary import is_condition
+from shardkv.client.core.commit.part_sizes import PartsTooLarge, fits_one_operation
+from shardkv.client.core.commit.turns import Reservation, footprint_of
+from shardkv.client.core.requests import quoted
 from shardkv.client.errors import CounterOverflow, NotANumber, ValueTooLarge
-from shardkv.client.requests import quoted
-from shardkv.client.txn._part_sizes import PartsTooLarge, fits_one_operation
-from shardkv.client.txn.reservations import Reservation, footprint_of
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.dispatch import OPTIONS, Call, Dispatcher, KeyOperation, WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope

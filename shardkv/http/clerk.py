@@ -12,10 +12,10 @@ from typing import Any
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.unary import BATCH_READS, has_identity, operations_of
+from shardkv.client.core.operations import READ_TRAFFIC, WRITE_TRAFFIC
+from shardkv.client.core.requests import check_key, check_value
 from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError
 from shardkv.client.internal import ClerkInternals
-from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC
-from shardkv.client.requests import check_key, check_value
 from shardkv.client.watches.api import AsyncWatch, meter_watch
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
 from shardkv.gateway.dispatch import OPTIONS, Call, KeyOperation

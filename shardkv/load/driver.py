@@ -24,10 +24,10 @@ from random import Random
 from typing import Any
 
 from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
+from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client._sync.transactions import Transaction
+from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import reason_of
-from shardkv.client.operations import Consistency
-from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.atomic import AtomicBuilderT
 from shardkv.load._threads import CallerThreads
 from shardkv.load.results import INTERVAL_SECONDS, Interval

@@ -30,8 +30,8 @@ from typing import Any
 import uvloop
 
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, ShardClerk, ShardKVError, Unavailable
+from shardkv.client.core.transport import slow_calls
 from shardkv.client.errors import reason_of, with_reason
-from shardkv.client.transport import slow_calls
 from shardkv.load import driver
 from shardkv.load.driver import LoadPlan, Recorder
 from shardkv.load.results import Interval, RunResults

@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from math import inf
 from weakref import WeakValueDictionary
 
+from shardkv.client.core.limits import FRESH_SECONDS
 from shardkv.client.errors import PermissionDenied, ShardKVError
 from shardkv.client.internal import ClerkInternals
-from shardkv.client.limits import FRESH_SECONDS
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.proxy.probe import ClusterProbe, Verdict
 from shardkv.shardctrler.queries.shared_map import SharedMap

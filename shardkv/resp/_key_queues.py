@@ -26,13 +26,13 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Protocol
 
+from shardkv.client.core.requests import quoted
 from shardkv.client.errors import (
     DeadlineExceeded,
     OutcomeUnknown,
     ShardKVError,
     TransactionConflict,
 )
-from shardkv.client.requests import quoted
 from shardkv.resp._deadlines import SHORT_WAIT_SHARE, Deadline, Groups
 from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked
 from shardkv.resp.read_window import ReadWindow

@@ -16,8 +16,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, assert_never
 
-from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.operations import READ_TRAFFIC
+from shardkv.client._async.clerk import AsyncShardClerk
+from shardkv.client.core.operations import READ_TRAFFIC
 from shardkv.resp.commands.keyspace import RangeWork
 from shardkv.resp.dispatch import Work
 from shardkv.resp.replies import Reply

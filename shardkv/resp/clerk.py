@@ -14,14 +14,8 @@ from functools import partial
 from math import inf
 from typing import Any, TypeVar, assert_never, cast
 
-from shardkv.client.errors import (
-    DeadlineExceeded,
-    OutcomeUnknown,
-    ShardKVError,
-    TransactionTooLarge,
-)
-from shardkv.client.internal import ClerkInternals
-from shardkv.client.operations import (
+from shardkv.client._async.transactions import OPTIMISTIC_READS, AsyncTransaction
+from shardkv.client.core.operations import (
     READ_TRAFFIC,
     WRITE_TRAFFIC,
     InSeveralGroups,
@@ -30,10 +24,16 @@ from shardkv.client.operations import (
     TransactionOperation,
     Waiter,
 )
-from shardkv.client.requests import Request, check_key, check_value
+from shardkv.client.core.requests import Request, check_key, check_value
+from shardkv.client.errors import (
+    DeadlineExceeded,
+    OutcomeUnknown,
+    ShardKVError,
+    TransactionTooLarge,
+)
+from shardkv.client.internal import ClerkInternals
 from shardkv.client.snapshots.calls import NO_SNAPSHOT
 from shardkv.client.snapshots.handle import ranges_of_keys
-from shardkv.client.txn.api import OPTIMISTIC_READS, AsyncTransaction
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.resp._deadlines import SHORT_WAIT_SHARE, Deadline, Groups

@@ -589,7 +589,7 @@ class Connection(asyncio.Protocol):
         if groups:
             self._backlog.timeouts[groups] = self._loop.time()
 
-    # ---- The waiter of a single operation (`client/operations.py::Waiter`)
+    # ---- The waiter of a single operation (`client/core/operations.py::Waiter`)
 
     def done(self) -> bool:
         return self._is_closed or (self._is_rejecting and self._stage is Stage.INTERRUPTING)

@@ -17,8 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import takewhile
 
+from shardkv.client.core.operations import READ_TRAFFIC
 from shardkv.client.errors import DeadlineExceeded, ShardKVError, Unavailable
-from shardkv.client.operations import READ_TRAFFIC
 from shardkv.resp.blocked_keys import KeysBlocked
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import Read, ReadBudget

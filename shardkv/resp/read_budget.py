@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from functools import cached_property
 
+from shardkv.client.core.operations import BULK_LANE, MAX_SMALL_CALL_OPERATIONS, JointRead, Operation
+from shardkv.client.core.requests import Request
 from shardkv.client.errors import ShardKVError
-from shardkv.client.operations import BULK_LANE, MAX_SMALL_CALL_OPERATIONS, JointRead, Operation
-from shardkv.client.requests import Request
 from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, CommandError
 
 MAX_TOTAL_BYTES = 128 << 20  # All commands of this process together may hold so many bytes of values.
@@ -64,7 +64,7 @@ class ReadBudget:
 
 
 class Read(JointRead):
-    """A read that is its own waiter (`client/operations.py::Waiter`)."""
+    """A read that is its own waiter (`client/core/operations.py::Waiter`)."""
 
     __slots__ = ("_batch", "arrival", "is_sliced", "result")
 

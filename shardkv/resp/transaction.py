@@ -10,6 +10,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, assert_never
 
+from shardkv.client._async.transactions import AsyncTransaction
+from shardkv.client.core.requests import check_key
 from shardkv.client.entries import Entry
 from shardkv.client.errors import (
     CounterOverflow,
@@ -19,8 +21,6 @@ from shardkv.client.errors import (
     ValueTooLarge,
     error_for_status,
 )
-from shardkv.client.requests import check_key
-from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.client.txn.buffer import add_write, put_keeping_ttl
 from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, CommandError, Encoded, Reply

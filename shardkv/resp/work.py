@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC
-from shardkv.client.requests import pack_increment
+from shardkv.client.core.operations import READ_TRAFFIC, WRITE_TRAFFIC
+from shardkv.client.core.requests import pack_increment
 from shardkv.resp.replies import OK, Reply, SimpleString
 from shardkv.wire.kv.frames import (
     APPEND,

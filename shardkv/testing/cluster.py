@@ -244,7 +244,7 @@ class ThrowawayCluster:
         Raises ValueError if there is no such group, and ClusterFailed if it elects no leader.
         """
         from shardkv.client._sync.driver import background_loop
-        from shardkv.client.runtime.waiting import LoopCall
+        from shardkv.client.core.runtime.waiting import LoopCall
 
         if gid and gid not in self.cluster().gids():
             raise ValueError(f"the cluster has no group {gid!r}")
@@ -304,7 +304,7 @@ class ThrowawayCluster:
         By default, the shard moves to any other group. If there is none, a second group is started first, and
         also takes over some other shards.
         """
-        from shardkv.client.requests import to_bytes
+        from shardkv.client.core.requests import to_bytes
 
         def start_of(shard: dict[str, Any]) -> bytes:
             start = shard["start"]

@@ -3,7 +3,7 @@
 Any other count must grow by less than `NOISE_PER_EVENT`, so a leak of one item for each event is found.
 """
 
-from shardkv.client.txn import reservations
+from shardkv.client.core.commit import turns
 from shardkv.raft.protocol.state import MAX_TIMED_BROADCASTS
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.reports import key_survival
@@ -22,7 +22,7 @@ LOWERED_LIMITS = [
     (deduplication, "MAX_FINAL_TOMBSTONES", 4),
     (heat, "MAX_COLUMNS", 8),
     (key_survival, "MAX_WITNESSES", 4),
-    (reservations, "MAX_HOT_KEYS", 4),
+    (turns, "MAX_HOT_KEYS", 4),
     (touches, "PAGES", 2),
 ]
 LOG_AGING = AgingOptions(interval_seconds=10.0, replay_entries=20, kept_entries=100)

@@ -4,9 +4,9 @@ import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 
-from shardkv.client.operations import NO_SHARD
-from shardkv.client.transport.direct import DirectPath
-from shardkv.client.transport.router import DEPARTED_SECONDS, STALE_SECONDS
+from shardkv.client.core.operations import NO_SHARD
+from shardkv.client.core.transport.direct import DirectPath
+from shardkv.client.core.transport.router import DEPARTED_SECONDS, STALE_SECONDS
 from shardkv.shardctrler.balance.liveness import Liveness
 from shardkv.shardctrler.balance.options import OPTIONS
 from tests.aging.events import short_lived_node

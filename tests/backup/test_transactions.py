@@ -15,7 +15,7 @@ import pytest
 
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import BackupError
-from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client._async.clerk import AsyncShardClerk
 from shardkv.wire.kv.transactions import (
     ResolveAction,
 )

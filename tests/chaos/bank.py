@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Sequence
 from random import Random
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client.errors import (
     Busy,
     DeadlineExceeded,
@@ -23,7 +24,6 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     Unavailable,
 )
-from shardkv.client.txn.api import AsyncTransaction
 
 ACCOUNTS = 1000
 CIRCLES = 100

@@ -73,12 +73,17 @@ FOLDERS = {
 # The clerk's core, which imports no other file of `client/`. The features are built on it. Of transactions, it
 # has the commit protocol, because only the dispatcher finds out whether a transaction spans several groups.
 CLERK_CORE = (
-    *("client/core.py", "client/deadlines.py", "client/operation_table.py", "client/operations.py"),
-    *("client/orphans.py", "client/span_index.py"),
-    *("client/errors.py", "client/limits.py", "client/pipelining.py", "client/requests.py"),
-    *("client/runtime/", "client/transport/"),
-    *("client/txn/coordinator.py", "client/txn/covers.py", "client/txn/_part_sizes.py"),
-    *("client/txn/participants.py", "client/txn/reservations.py", "client/txn/_pollers.py"),
+    *(
+        "client/core/clerk_core.py",
+        "client/core/deadlines.py",
+        "client/core/operation_table.py",
+        "client/core/operations.py",
+    ),
+    *("client/core/orphans.py", "client/core/span_index.py"),
+    *("client/errors.py", "client/core/limits.py", "client/core/pipelining.py", "client/core/requests.py"),
+    *("client/core/runtime/", "client/core/transport/"),
+    *("client/core/commit/coordinator.py", "client/core/commit/covers.py", "client/core/commit/part_sizes.py"),
+    *("client/core/commit/participants.py", "client/core/commit/turns.py", "client/core/commit/pollers.py"),
 )
 # These files belong to no layer. Only clients may import them, and `shardkv` itself imports the client lazily.
 OUTSIDE_LAYERS = {
@@ -139,9 +144,9 @@ PROTOCOL_TYPES = {
 # of raft/protocol/.
 PURE = {
     "client/errors.py",
-    "client/operations.py",
-    "client/txn/_part_sizes.py",
-    "client/txn/participants.py",
+    "client/core/operations.py",
+    "client/core/commit/part_sizes.py",
+    "client/core/commit/participants.py",
     "raft/errors.py",
     "raft/sessions.py",
     "shardctrler/balance/state.py",
@@ -290,8 +295,8 @@ DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py"}
 MAY_NAME_CLASSES = (
     "client/txn/functions.py",  # It finds the class in which a method was defined.
     *("client/namespace/codecs.py", "client/namespace/translation.py", "client/namespace/typed_json.py"),
-    *("client/clerk.py", "client/_sync/clerk.py", "client/endpoint.py"),
-    *("client/errors.py", "client/requests.py"),
+    *("client/_async/clerk.py", "client/_sync/clerk.py", "client/endpoint.py"),
+    *("client/errors.py", "client/core/requests.py"),
     "shardkv/local/",
     "shardkv/otel/",  # A span names the class of its error.
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from shardkv.client.requests import check_ttl
+from shardkv.client.core.requests import check_ttl
 from shardkv.interchange import json_records
 from shardkv.interchange.csv_records import as_csv, csv_header
 from shardkv.interchange.files import read_records

@@ -16,7 +16,7 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.load_dump import BatchLoader, Importer, LoadInput
 from shardkv.cli.progress import counting_keys
 from shardkv.client import PermissionDenied, ShardClerk, Unavailable
-from shardkv.client.runtime.waiting import LoopCall, Wakeup
+from shardkv.client.core.runtime.waiting import LoopCall, Wakeup
 from shardkv.interchange import spool
 from shardkv.interchange.files import read_records
 from shardkv.interchange.records import Columns, Record, Report

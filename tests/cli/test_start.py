@@ -54,7 +54,7 @@ def test_a_call_imports_nothing_of_the_server(command: str) -> None:
 
 
 def test_a_backup_imports_neither_the_restore_nor_the_clerk() -> None:
-    unwanted = {"rocksdict", "rich", "shardkv.raft.replica", "shardkv.client.clerk"}
+    unwanted = {"rocksdict", "rich", "shardkv.raft.replica", "shardkv.client._async.clerk"}
     assert not imported_by("backup", "create", "--help") & unwanted
 
 

@@ -15,7 +15,7 @@ import weakref
 from contextlib import contextmanager
 
 from shardkv.client import ShardClerk
-from shardkv.client.runtime.waiting import Wakeup
+from shardkv.client.core.runtime.waiting import Wakeup
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from tests.client import interrupted_calls
 from tests.helpers.waiting import until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.client.operations import BULK_LANE
+from shardkv.client.core.operations import BULK_LANE
 from tests.sim.loop import run
 from tests.sim.world import Settings, World
 

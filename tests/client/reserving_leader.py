@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from shardkv.client.transport.router import Router
-from shardkv.client.txn.reservations import MAX_KEYS, Reservation, ReservationClient, footprint_of
+from shardkv.client.core.commit.turns import MAX_KEYS, Reservation, ReservationClient, footprint_of
+from shardkv.client.core.transport.router import Router
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import PUT
-from shardkv.wire.kv.reservations import Outcome, pack_reply, unpack_request
 from shardkv.wire.kv.transactions import Body
+from shardkv.wire.kv.turns import Outcome, pack_reply, unpack_request
 from tests.doubles import controller_double
 
 FREE = ok_reply(pack_reply(Outcome.FREE, 1))

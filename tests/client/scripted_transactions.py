@@ -12,16 +12,16 @@ from random import Random
 from typing import NamedTuple
 from unittest.mock import create_autospec
 
+from shardkv.client.core.commit.coordinator import Coordinator
+from shardkv.client.core.commit.turns import Reservation, ReservationClient, footprint_of
+from shardkv.client.core.operations import ABANDON_SECONDS, GroupClocks, TransactionOperation
+from shardkv.client.core.transport.router import Router
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown
-from shardkv.client.operations import ABANDON_SECONDS, GroupClocks, TransactionOperation
-from shardkv.client.transport.router import Router
-from shardkv.client.txn.coordinator import Coordinator
-from shardkv.client.txn.reservations import Reservation, ReservationClient, footprint_of
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import GET, PUT, Status
-from shardkv.wire.kv.reservations import Action, Outcome, Request, pack_reply, unpack_request
 from shardkv.wire.kv.transactions import PREPARES, Body, ParticipantStatus, ResolveAction
+from shardkv.wire.kv.turns import Action, Outcome, Request, pack_reply, unpack_request
 from tests.client.one_group import NOW_MS
 from tests.doubles import controller_double
 

@@ -10,13 +10,13 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk, Login, ShardClerk
+from shardkv.client._async.transactions import AsyncTurn
 from shardkv.client._sync import driver
 from shardkv.client.errors import OutcomeUnknown, TransactionClosed, TransactionConflict, TransactionMisused
-from shardkv.client.txn.api import AsyncTurn
 from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.calls import Code, ok_reply
-from shardkv.wire.kv import reservations
-from shardkv.wire.kv.reservations import Action, Outcome
+from shardkv.wire.kv import turns
+from shardkv.wire.kv.turns import Action, Outcome
 from shardkv.wire.rpc.status import fetch_status
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import MUTE, OneGroup
@@ -98,10 +98,10 @@ class GroupWithTurns(OneGroup):
         self.requests = []
 
     async def call(self, address, method, payload, timeout):
-        if method != reservations.METHOD:
+        if method != turns.METHOD:
             return await super().call(address, method, payload, timeout)
-        self.requests.append(reservations.unpack_request(payload))
-        return ok_reply(reservations.pack_reply(Outcome.FREE, 1))
+        self.requests.append(turns.unpack_request(payload))
+        return ok_reply(turns.pack_reply(Outcome.FREE, 1))
 
 
 @in_virtual_time

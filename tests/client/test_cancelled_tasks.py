@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 
 from shardkv.client import AsyncShardClerk, ClerkClosed, DeadlineExceeded, OutcomeUnknown, ValueTooLarge
-from shardkv.client.runtime._restarting import MAX_RESTART_SECONDS, RESTART_SECONDS, RestartingTask
-from shardkv.client.txn.coordinator import Coordinator
+from shardkv.client.core.commit.coordinator import Coordinator
+from shardkv.client.core.runtime.restarting import MAX_RESTART_SECONDS, RESTART_SECONDS, RestartingTask
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import Unreachable

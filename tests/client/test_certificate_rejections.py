@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from shardkv import DeadlineExceeded
-from shardkv.client.operations import Operation
-from shardkv.client.transport.certificate_rejections import (
+from shardkv.client.core.operations import Operation
+from shardkv.client.core.transport.certificate_rejections import (
     CertificateRejections,
     CertificateSuspected,
     unless_rejected,

@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 
 from shardkv import DeadlineExceeded, OutcomeUnknown, ShardKVError, Unavailable
-from shardkv.client import requests
 from shardkv.client.coordination import leases
+from shardkv.client.core import requests
 from shardkv.client.snapshots.calls import GroupCalls
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.snapshots import CONTROL_METHOD, Action, SnapshotRequest

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, Unavailable
-from shardkv.client.requests import quoted
+from shardkv.client.core.requests import quoted
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import config_to_pb

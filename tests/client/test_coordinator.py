@@ -13,6 +13,15 @@ import pytest
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client._sync.driver import Relay, ThreadWaiter
+from shardkv.client.core.commit.coordinator import Coordinator, Part
+from shardkv.client.core.operations import (
+    GroupClocks,
+    IdempotentTransaction,
+    Operation,
+    OutcomeQuery,
+    TransactionOperation,
+)
+from shardkv.client.core.transport.router import Router
 from shardkv.client.errors import (
     ClerkClosed,
     DeadlineExceeded,
@@ -22,15 +31,6 @@ from shardkv.client.errors import (
     SessionExpired,
     ShardKVError,
 )
-from shardkv.client.operations import (
-    GroupClocks,
-    IdempotentTransaction,
-    Operation,
-    OutcomeQuery,
-    TransactionOperation,
-)
-from shardkv.client.transport.router import Router
-from shardkv.client.txn.coordinator import Coordinator, Part
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.kv import frames
@@ -280,7 +280,7 @@ def test_an_open_transaction_does_not_keep_servers_from_dropping_later_ones(
     """The servers drop all numbers of a session below one low-water mark. So the clerk continues in another
     session.
     """
-    monkeypatch.setattr("shardkv.client.txn.coordinator.MAX_UNACKED", 3)
+    monkeypatch.setattr("shardkv.client.core.commit.coordinator.MAX_UNACKED", 3)
     share = Part(PREPARE, b"", ((b"a", b"b"),))
 
     async def begin() -> list[bytes]:

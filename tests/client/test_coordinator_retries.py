@@ -6,6 +6,9 @@ from itertools import pairwise
 
 import pytest
 
+from shardkv.client.core.commit.coordinator import KEYS_LOCKED_REASON, NO_REPLY_REASON, OPTIONS
+from shardkv.client.core.commit.turns import footprint_of
+from shardkv.client.core.operations import IdempotentTransaction, OutcomeQuery, TransactionOperation, WaitCause
 from shardkv.client.errors import (
     Claim,
     DeadlineExceeded,
@@ -17,9 +20,6 @@ from shardkv.client.errors import (
     reason_of,
     with_reason,
 )
-from shardkv.client.operations import IdempotentTransaction, OutcomeQuery, TransactionOperation, WaitCause
-from shardkv.client.txn.coordinator import KEYS_LOCKED_REASON, NO_REPLY_REASON, OPTIONS
-from shardkv.client.txn.reservations import footprint_of
 from shardkv.wire.calls import Reason
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import MAX_PARTS, unpack_prepare

@@ -8,6 +8,8 @@ from math import inf
 
 import pytest
 
+from shardkv.client.core.commit.coordinator import OPTIONS
+from shardkv.client.core.operations import ABANDON_SECONDS, DETACHED, TransactionOperation
 from shardkv.client.errors import (
     Busy,
     ClerkClosed,
@@ -20,8 +22,6 @@ from shardkv.client.errors import (
     reason_of,
     with_reason,
 )
-from shardkv.client.operations import ABANDON_SECONDS, DETACHED, TransactionOperation
-from shardkv.client.txn.coordinator import OPTIONS
 from shardkv.wire.calls import Reason
 from shardkv.wire.kv.frames import Status
 from tests.client.scripted_transactions import (
@@ -124,7 +124,7 @@ async def test_a_query_that_is_due_is_not_sent_after_the_decision():
 )
 @in_virtual_time
 async def test_no_decision_is_sent_if_a_query_cannot_find_a_vote(reply, error, monkeypatch):
-    monkeypatch.setattr("shardkv.client.txn.coordinator.ABANDON_SECONDS", 100)
+    monkeypatch.setattr("shardkv.client.core.commit.coordinator.ABANDON_SECONDS", 100)
     clerk = ScriptedClerk()
     clerk.votes[b"z"] = [LOST, reply]
     assert type((await clerk.run(BOTH)).outcome) is error

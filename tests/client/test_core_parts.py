@@ -7,12 +7,11 @@ from random import Random
 import pytest
 
 from shardkv.client import ClerkClosed, DeadlineExceeded, OutcomeUnknown
-from shardkv.client.core import ClerkCore
-from shardkv.client.deadlines import SWEEP_SECONDS, DeadlineSweeper
-from shardkv.client.extended_core import ExtendedCore
-from shardkv.client.limits import LimitLearner
-from shardkv.client.operation_table import OperationTable
-from shardkv.client.operations import (
+from shardkv.client.core.clerk_core import ClerkCore
+from shardkv.client.core.deadlines import SWEEP_SECONDS, DeadlineSweeper
+from shardkv.client.core.limits import LimitLearner
+from shardkv.client.core.operation_table import OperationTable
+from shardkv.client.core.operations import (
     CONTROLLER,
     LOAD_LANE,
     PARTICIPANT_TRAFFIC,
@@ -22,8 +21,9 @@ from shardkv.client.operations import (
     LoadWrite,
     Operation,
 )
-from shardkv.client.transport.dispatcher import Dispatcher
-from shardkv.client.transport.router import Router
+from shardkv.client.core.transport.dispatcher import Dispatcher
+from shardkv.client.core.transport.router import Router
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.kv.frames import ABANDON, GET, PUT, Status
 from tests.client.one_group import NOW_MS, OneGroup

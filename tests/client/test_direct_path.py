@@ -32,9 +32,9 @@ from shardkv import (
     Tls,
 )
 from shardkv.client._sync import driver
-from shardkv.client.transport.direct import DirectPath
-from shardkv.client.transport.options import DirectOptions
-from shardkv.client.transport.replies import ReplyHandler
+from shardkv.client.core.transport.direct import DirectPath
+from shardkv.client.core.transport.options import DirectOptions
+from shardkv.client.core.transport.replies import ReplyHandler
 from shardkv.process.certificates import Authority
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import Code, ok_reply, reject

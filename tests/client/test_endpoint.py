@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from shardkv.client import AsyncShardClerk, Login, Operator, ShardClerk, Tls, errors
+from shardkv.client.core.requests import Limits, check_key
 from shardkv.client.endpoint import Endpoint, from_environment, from_url
 from shardkv.client.errors import (
     BatchDenied,
@@ -23,7 +24,6 @@ from shardkv.client.errors import (
     ShardKVError,
     ValueTooLarge,
 )
-from shardkv.client.requests import Limits, check_key
 from shardkv.process.secret_file import fresh_secret
 from shardkv.wire.util.address import split_address
 

@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 
 from shardkv.client import Busy
+from shardkv.client.core.requests import ScanPager
 from shardkv.client.ranges.counting import WideCount
 from shardkv.client.ranges.fan_out import OPTIONS, pieces_of, probe_count
-from shardkv.client.requests import ScanPager
 from shardkv.client.watches.wide_listing import CutSegment
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.kv import frames

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from shardkv.client.runtime import forks
-from shardkv.client.runtime.finalizers import call_when_collected
+from shardkv.client.core.runtime import forks
+from shardkv.client.core.runtime.finalizers import call_when_collected
 from tests.sim.loop import run
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.client.transport.flow_control import FlowControl
-from shardkv.client.transport.options import BatcherOptions
+from shardkv.client.core.transport.flow_control import FlowControl
+from shardkv.client.core.transport.options import BatcherOptions
 from tests.client.one_clerk import against_one_group
 
 OPTIONS = BatcherOptions()

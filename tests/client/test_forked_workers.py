@@ -161,7 +161,7 @@ SCENARIOS = {
     """,
     "a child leaves the direct stream open": """
         from shardkv.client._sync import driver
-        from shardkv.client.transport.options import DirectOptions
+        from shardkv.client.core.transport.options import DirectOptions
         driver.DIRECT_OPTIONS = DirectOptions(route_seconds=600)
         clerk = ShardClerk([sys.argv[1]])
         while not clerk._direct.completed:

@@ -23,7 +23,7 @@ from shardkv.client import (
     ShardKVError,
     ValueTooLarge,
 )
-from shardkv.client.operations import WRITE_TRAFFIC, Operation
+from shardkv.client.core.operations import WRITE_TRAFFIC, Operation
 from shardkv.raft.protocol.space import Space, quorum_has_space
 from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client._async.clerk import AsyncShardClerk
 from shardkv.client.watches.manager import Change, Reset
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.errors import CallFailed, ErrorCode

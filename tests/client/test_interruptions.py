@@ -17,7 +17,7 @@ import pytest
 
 from shardkv.client import OutcomeUnknown, ShardClerk, TransactionConflict, TransactionMisused
 from shardkv.client._sync import driver, transactions
-from shardkv.client.transport.options import DirectOptions
+from shardkv.client.core.transport.options import DirectOptions
 from shardkv.testing import ThrowawayCluster
 from tests.check.sources import ROOT
 from tests.client.interrupted_calls import AT_MOST_ONCE, HIGH, LOCK, LOW, NAMES, Calls, take_counters

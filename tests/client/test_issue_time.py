@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
+from shardkv.client.core.operations import MAX_LAG_SECONDS, GroupClocks
 from shardkv.client.errors import Claim
-from shardkv.client.operations import MAX_LAG_SECONDS, GroupClocks
 from shardkv.wire.calls import Code, Unreachable
 from tests.helpers.cases import cases
 from tests.sim.world import START_MS, in_world

@@ -1,4 +1,4 @@
-"""Calls whose lane is guessed, chosen late, or changed on the way (`client/transport/lanes.py`)."""
+"""Calls whose lane is guessed, chosen late, or changed on the way (`client/core/transport/lanes.py`)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.client import BatchError, Busy, DeadlineExceeded
-from shardkv.client.pipelining import execute_batch
+from shardkv.client.core.pipelining import execute_batch
 from shardkv.server.expiry import throttle
 from shardkv.wire.kv.frames import PUT, WITH_TTL
 from shardkv.wire.kv.ttl import pack_with_ttl

@@ -1,4 +1,4 @@
-"""One caller's trouble does not reach the other callers of its clerk (`client/transport/lanes.py`)."""
+"""One caller's trouble does not reach the other callers of its clerk (`client/core/transport/lanes.py`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import pytest
 
 from shardkv.client import BatchError, Busy, DeadlineExceeded, ShardClerk
 from shardkv.client._sync import driver
-from shardkv.client.operations import (
+from shardkv.client.core.commit.turns import Reservation
+from shardkv.client.core.operations import (
     BULK_LANE,
     DETACHED,
     GUARDED_LANE,
@@ -22,10 +23,9 @@ from shardkv.client.operations import (
     Operation,
     TransactionOperation,
 )
-from shardkv.client.transport import result_sizes
-from shardkv.client.transport.lanes import LaneSelector, bulk_maker, update_lane
-from shardkv.client.transport.result_sizes import ResultSizes
-from shardkv.client.txn.reservations import Reservation
+from shardkv.client.core.transport import result_sizes
+from shardkv.client.core.transport.lanes import LaneSelector, bulk_maker, update_lane
+from shardkv.client.core.transport.result_sizes import ResultSizes
 from shardkv.server.expiry import throttle
 from shardkv.wire.kv.frames import GET, PREPARE, PUT, SETTLE, WITH_TTL
 from tests.client.lane_world import CLERK, LARGE, LEADER, PROMISED_SECONDS, bulk_operations, load, now, simulate

@@ -11,8 +11,8 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import AsyncShardClerk
+from shardkv.client.core.commit.participants import span_of, split_to_fit
 from shardkv.client.errors import TransactionConflict, TransactionTooLarge, ValueTooLarge
-from shardkv.client.txn.participants import span_of, split_to_fit
 from shardkv.shardctrler.shard_map import overlap
 from shardkv.wire.kv.frames import APPEND, PUT, Limits
 from shardkv.wire.kv.transactions import MAX_PART_KEYS, Body

@@ -24,9 +24,9 @@ from shardkv.client import (
     Unavailable,
     ValueTooLarge,
 )
-from shardkv.client.limits import BUILDER_WAIT_SECONDS, FRESH_SECONDS
+from shardkv.client._async.transactions import AsyncTransaction
+from shardkv.client.core.limits import BUILDER_WAIT_SECONDS, FRESH_SECONDS
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
-from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.local.ports import free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster

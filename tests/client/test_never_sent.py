@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.core.operations import Operation, Session
+from shardkv.client.core.transport.batcher import Batcher
+from shardkv.client.core.transport.options import BatcherOptions
+from shardkv.client.core.transport.replica_selector import ReplicaSelector
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, OutcomeUnknown
-from shardkv.client.operations import Operation, Session
-from shardkv.client.transport.batcher import Batcher
-from shardkv.client.transport.options import BatcherOptions
-from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc.dialer import TcpDialer

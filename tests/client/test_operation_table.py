@@ -5,8 +5,8 @@ from concurrent.futures import Future
 import pytest
 
 from shardkv.client import DeadlineExceeded, OutcomeUnknown
-from shardkv.client.operation_table import ABANDON_SECONDS, OperationTable
-from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, Operation
+from shardkv.client.core.operation_table import ABANDON_SECONDS, OperationTable
+from shardkv.client.core.operations import READ_TRAFFIC, WRITE_TRAFFIC, Operation
 from shardkv.wire.kv.frames import ABANDON, GET, PUT, Status
 
 

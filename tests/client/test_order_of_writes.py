@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown
-from shardkv.client.operations import ABANDON_SECONDS, Session
+from shardkv.client.core.operations import ABANDON_SECONDS, Session
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON
 from tests.client.one_clerk import against_one_group, fates

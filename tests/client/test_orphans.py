@@ -11,11 +11,11 @@ import pytest
 from shardkv import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, PermissionDenied, ShardClerk
 from shardkv.client._async import driver as async_driver
 from shardkv.client._sync import driver
-from shardkv.client.operations import WRITE_TRAFFIC, TransactionOperation
-from shardkv.client.orphans import Orphans
-from shardkv.client.runtime.waiting import Wakeup
-from shardkv.client.span_index import SpanIndex
-from shardkv.client.txn.coordinator import Coordinator
+from shardkv.client.core.commit.coordinator import Coordinator
+from shardkv.client.core.operations import WRITE_TRAFFIC, TransactionOperation
+from shardkv.client.core.orphans import Orphans
+from shardkv.client.core.runtime.waiting import Wakeup
+from shardkv.client.core.span_index import SpanIndex
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, SETTLE
 from shardkv.wire.rpc.dialer import TcpDialer

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.operations import DETACHED, Operation
+from shardkv.client.core.operations import DETACHED, Operation
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler import planner

@@ -4,6 +4,16 @@ from __future__ import annotations
 
 import pytest
 
+from shardkv.client.core.commit.part_sizes import (
+    MAX_UNSPLIT_BYTES,
+    PART_FILL_BYTES,
+    PartsTooLarge,
+    find_excess,
+    fits_one_operation,
+    held_bytes,
+)
+from shardkv.client.core.commit.participants import split_to_fit
+from shardkv.client.core.operations import IdempotentTransaction
 from shardkv.client.errors import (
     DeadlineExceeded,
     OutcomeUnknown,
@@ -12,16 +22,6 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     ValueTooLarge,
 )
-from shardkv.client.operations import IdempotentTransaction
-from shardkv.client.txn._part_sizes import (
-    MAX_UNSPLIT_BYTES,
-    PART_FILL_BYTES,
-    PartsTooLarge,
-    find_excess,
-    fits_one_operation,
-    held_bytes,
-)
-from shardkv.client.txn.participants import split_to_fit
 from shardkv.state.txn.participant import PREPARED, Participant, ShardParticipants
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv.frames import APPEND, DELETE, EXPIRE, PUT, WITH_TTL, Limits, Status

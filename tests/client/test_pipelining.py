@@ -5,9 +5,10 @@ from unittest.mock import patch
 
 import pytest
 
-from shardkv.client import ClerkClosed, ShardKVError, SnapshotExpired, requests
-from shardkv.client.pipelining import execute_batch
-from shardkv.client.snapshots.api import export_entries
+from shardkv.client import ClerkClosed, ShardKVError, SnapshotExpired
+from shardkv.client._async.snapshots import export_entries
+from shardkv.client.core import requests
+from shardkv.client.core.pipelining import execute_batch
 from shardkv.wire.kv.frames import INCR, PUT, pack_delta
 from tests.sim.world import in_world
 

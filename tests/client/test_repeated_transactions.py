@@ -10,9 +10,9 @@ from unittest.mock import patch
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.client.core.commit.coordinator import Coordinator
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.client.txn.coordinator import Coordinator
-from shardkv.client.txn.idempotent import transact
+from shardkv.gateway.idempotent import transact
 from shardkv.raft.protocol.space import Space
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.transactions import Body, ParticipantStatus

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from shardkv.client.transport.dispatcher import BATCHER_OPTIONS
-from shardkv.client.transport.replica_selector import (
+from shardkv.client.core.transport.dispatcher import BATCHER_OPTIONS
+from shardkv.client.core.transport.replica_selector import (
     FALLBACK_SECONDS,
     REJECTING_SECONDS,
     UNREACHABLE_RETRY_SECONDS,

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from shardkv.client.transport.reported_shards import ReportedShards, differing_shards
-from shardkv.client.transport.router import STALE_SECONDS
+from shardkv.client.core.transport.reported_shards import ReportedShards, differing_shards
+from shardkv.client.core.transport.router import STALE_SECONDS
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import ReplicaStatus
 from tests.helpers.waiting import eventually

@@ -8,10 +8,10 @@ from math import inf
 
 import pytest
 
-from shardkv.client.txn._pollers import Pollers
-from shardkv.client.txn.reservations import MAX_RESERVATIONS_PER_KEY, Reservation, footprint_of
+from shardkv.client.core.commit.pollers import Pollers
+from shardkv.client.core.commit.turns import MAX_RESERVATIONS_PER_KEY, Reservation, footprint_of
 from shardkv.wire.calls import Code, reject
-from shardkv.wire.kv.reservations import NO_TICKET, TURN_SECONDS
+from shardkv.wire.kv.turns import NO_TICKET, TURN_SECONDS
 from tests.client.scripted_transactions import BOTH, DROPPED, FREE, LOST, RTT, WAITING, Queues, body_of, now
 from tests.sim.environment.virtual_time import in_virtual_time
 

@@ -6,15 +6,15 @@ import asyncio
 
 import pytest
 
-from shardkv.client.operations import DETACHED, Operation
-from shardkv.client.runtime import forks
-from shardkv.client.txn import reservations
+from shardkv.client.core.commit import turns
+from shardkv.client.core.commit.turns import BACKOFF_SECONDS, MAX_KEYS, Reservation, call_on_loop, footprint_of
+from shardkv.client.core.operations import DETACHED, Operation
+from shardkv.client.core.runtime import forks
 from shardkv.client.txn.interruptions import WaitGuard
-from shardkv.client.txn.reservations import BACKOFF_SECONDS, MAX_KEYS, Reservation, call_on_loop, footprint_of
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.frames import PUT
-from shardkv.wire.kv.reservations import NO_TICKET, TURN_SECONDS, Outcome, pack_reply
 from shardkv.wire.kv.transactions import unpack
+from shardkv.wire.kv.turns import NO_TICKET, TURN_SECONDS, Outcome, pack_reply
 from tests.client.scripted_transactions import (
     BOTH,
     DROPPED,
@@ -49,7 +49,7 @@ NO_LEADER = reject(Code.NOT_LEADER)
 def test_a_wide_footprint_prefers_the_key_of_the_conflict_and_then_updated_keys(
     monkeypatch, lost_at, writes, reads
 ):
-    monkeypatch.setattr(reservations, "MAX_KEYS", 2)
+    monkeypatch.setattr(turns, "MAX_KEYS", 2)
     footprint = footprint_of(body_of([b"w1", b"w2", b"both"], [b"r", b"both"]), lost_at)
     assert (footprint.writes, footprint.reads) == (writes, reads)
 
@@ -73,7 +73,7 @@ async def test_a_commit_to_a_hot_key_queues_first_unless_its_reads_would_become_
 
 @in_virtual_time
 async def test_a_clerk_remembers_only_the_most_recently_contended_keys(monkeypatch):
-    monkeypatch.setattr(reservations, "MAX_HOT_KEYS", 2)
+    monkeypatch.setattr(turns, "MAX_HOT_KEYS", 2)
     client = Queues().client
     for key in (b"a", b"b", b"a", b"c"):
         client.remember(footprint_of(body_of([key])))
@@ -331,7 +331,7 @@ async def test_a_reservation_leaves_when_its_interrupted_transaction_is_collecte
 @pytest.mark.parametrize(("limit", "waits"), [(1, True), (2, False)])
 @in_virtual_time
 async def test_reservations_beyond_a_limit_wait_inside_the_clerk(monkeypatch, limit, waits):
-    monkeypatch.setattr(reservations, "MAX_RESERVATIONS", limit)
+    monkeypatch.setattr(turns, "MAX_RESERVATIONS", limit)
     seconds = 0.2  # The wait for other keys is limited.
     queues = Queues()
     first = Reservation(queues.client)

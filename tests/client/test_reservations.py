@@ -6,18 +6,19 @@ import asyncio
 
 import pytest
 
-from shardkv.client.operations import DETACHED, Operation
-from shardkv.client.txn.covers import MAX_BYTES, MAX_COVERS, MAX_EXACT, cover, pack_footprint
-from shardkv.client.txn.reservations import (
+from shardkv.client.core.commit.covers import MAX_BYTES, MAX_COVERS, MAX_EXACT, cover, pack_footprint
+from shardkv.client.core.commit.turns import (
     MAX_KEYS,
     RECHECK_SECONDS,
     Reservation,
     footprint_of,
 )
+from shardkv.client.core.operations import DETACHED, Operation
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.frames import EXPIRE, PUT, WITH_TTL
-from shardkv.wire.kv.reservations import (
+from shardkv.wire.kv.transactions import Body, unpack
+from shardkv.wire.kv.turns import (
     READ_COVER,
     TURN_SECONDS,
     WIDE_TURN_SECONDS,
@@ -28,7 +29,6 @@ from shardkv.wire.kv.reservations import (
     pack_reply,
     write_checksum,
 )
-from shardkv.wire.kv.transactions import Body, unpack
 from tests.client.reserving_leader import FREE, NARROW, WIDE, Leader, keys, writing
 from tests.sim.environment.virtual_time import in_virtual_time
 

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import ShardKVError
-from shardkv.client.transport.router import (
+from shardkv.client.core.transport.router import (
     HEDGE_SECONDS,
     OUTAGE_GAP_SECONDS,
     OUTAGE_SECONDS,

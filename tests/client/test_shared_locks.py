@@ -252,7 +252,7 @@ def test_a_batch_keeps_a_write_that_is_added_while_another_caller_executes_it(sh
         return key
 
     with monkeypatch.context() as patch:
-        patch.setattr("shardkv.client.requests.check_key", execute_meanwhile)
+        patch.setattr("shardkv.client.core.requests.check_key", execute_meanwhile)
         batch.incr(b"a")
     assert batch.execute() == [1]
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv import ShardKVError
-from shardkv.client.transport import slow_calls
+from shardkv.client.core.transport import slow_calls
 from shardkv.raft.errors import Busy
 from shardkv.wire.calls import busy_text
 from tests.cluster.grpc_world import HERE, THERE

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from shardkv.client.span_index import SpanIndex
+from shardkv.client.core.span_index import SpanIndex
 
 KEYS = [bytes([letter]) for letter in b"abcdefghijkl"]
 

@@ -8,10 +8,11 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from shardkv.client import AsyncShardClerk, ShardClerk, requests
+from shardkv.client import AsyncShardClerk, ShardClerk
+from shardkv.client._async.keys import AsyncBatch
+from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
+from shardkv.client.core import requests
 from shardkv.client.errors import DeadlineExceeded, ShardKVError
-from shardkv.client.keys import AsyncBatch
-from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from tests.client.timed_calls import (
     CALLS,
     HIGH,

@@ -29,9 +29,9 @@ from shardkv.client import (
     TransactionMisused,
     TransactionTooLarge,
 )
+from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client._sync import driver
 from shardkv.client._sync.transactions import Transaction
-from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.buffer import TransactionBuffer
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state.txn.single_group import evaluate

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
+from shardkv.client.core.limits import limits_for_tasks
 from shardkv.client.errors import TransactionTooLarge, ValueTooLarge
-from shardkv.client.limits import limits_for_tasks
 from shardkv.client.txn.buffer import (
     CONFLICT_BACKOFF_SECONDS,
     ReadValidation,

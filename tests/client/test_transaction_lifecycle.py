@@ -7,6 +7,8 @@ from contextlib import suppress
 
 import pytest
 
+from shardkv.client.core.limits import limits_for_tasks
+from shardkv.client.core.runtime import forks
 from shardkv.client.errors import (
     DeadlineExceeded,
     ForkedClerk,
@@ -15,12 +17,10 @@ from shardkv.client.errors import (
     TransactionConflict,
     TransactionTooLarge,
 )
-from shardkv.client.limits import limits_for_tasks
-from shardkv.client.runtime import forks
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES, AtomicBuilder, check_body
 from shardkv.client.txn.buffer import put_keeping_ttl
-from shardkv.client.txn.idempotent import transact
 from shardkv.client.txn.interruptions import WaitGuard
+from shardkv.gateway.idempotent import transact
 from shardkv.wire.kv.frames import APPEND, PUT, Limits, Status
 from shardkv.wire.kv.transactions import MAX_KEYS, Body
 from tests.client.one_clerk import against_one_group

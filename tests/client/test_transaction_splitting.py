@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from shardkv.client.core.commit.participants import span_of, split_to_fit
 from shardkv.client.errors import TransactionTooLarge
-from shardkv.client.txn.participants import span_of, split_to_fit
 from shardkv.wire.kv.frames import EXPIRE, FIRST_KEY, PREPARE, PREPARE_FULL, PUT, Status
 from shardkv.wire.kv.transactions import MAX_PART_BYTES, MAX_PART_KEYS, MAX_PARTS, Body, unpack, unpack_prepare
 from shardkv.wire.kv.ttl import pack_ttl

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown
-from shardkv.client.txn.idempotent import transact
+from shardkv.gateway.idempotent import transact
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.reads import validation
 from shardkv.wire.calls import Code

@@ -8,7 +8,7 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 import pytest
 
 from shardkv.client._sync.driver import background_loop
-from shardkv.client.runtime.waiting import Event, LoopCall
+from shardkv.client.core.runtime.waiting import Event, LoopCall
 
 
 def test_a_call_that_is_cancelled_too_late_is_undone() -> None:

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client.errors import Claim
-from shardkv.client.txn.api import AsyncTransaction
 from tests.helpers.clerk_methods import END, KEY, KEYS, METHODS, PREFIX, START, VALUE, WRITE, Method, result_of
 
 LOW, HIGH = b"\x01k", b"\xfek"  # They lie in different groups.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from shardkv.client.transport.router import Router
+from shardkv.client.core.transport.router import Router
 from shardkv.shardctrler.shard_map import Config, Group
 
 LOW, HIGH = b"\x01", b"\xf0"

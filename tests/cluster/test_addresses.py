@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from shardkv.client.transport.replica_selector import ReplicaSelector
-from shardkv.client.transport.router import STALE_SECONDS
+from shardkv.client.core.transport.replica_selector import ReplicaSelector
+from shardkv.client.core.transport.router import STALE_SECONDS
 from shardkv.observe.collecting.overview import fetch_overview
 from shardkv.server.peers import PeerClient
 from shardkv.shardctrler import planner

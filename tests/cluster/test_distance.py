@@ -13,8 +13,8 @@ import pytest
 
 from shardkv.backup.creation.create import Backup
 from shardkv.client import AsyncShardClerk
-from shardkv.client.operations import TRAFFIC_BY_CONSISTENCY
-from shardkv.client.transport.replica_selector import RTT_CHECK_SECONDS
+from shardkv.client.core.operations import TRAFFIC_BY_CONSISTENCY
+from shardkv.client.core.transport.replica_selector import RTT_CHECK_SECONDS
 from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.raft.protocol.waits import RoundTrips
 from shardkv.shardctrler import shardctrler_pb2 as pb

@@ -21,7 +21,7 @@ from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.authorizer import AccessControl
 from shardkv.client import Login, ShardClerk, Tls
-from shardkv.client.core import ClerkCore
+from shardkv.client.core.clerk_core import ClerkCore
 from shardkv.process.options import ProcessOptions
 from shardkv.process.serving.listeners import Listeners
 from shardkv.shardctrler.access.accounts import Accounts

@@ -38,10 +38,10 @@ from shardkv.client import (
     PermissionDenied,
     ShardClerk,
 )
+from shardkv.client._async.keys import AsyncBatch
+from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client._sync import driver as blocking_clerk
 from shardkv.client.errors import BadRequest, Claim
-from shardkv.client.keys import AsyncBatch
-from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
 from shardkv.gateway.service import KVService

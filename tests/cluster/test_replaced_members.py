@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client.transport.router import STALE_SECONDS
+from shardkv.client.core.transport.router import STALE_SECONDS
 from shardkv.process.directory import controller_addresses
 from shardkv.raft.monitoring.stall import STALL_SECONDS, StallDetector
 from shardkv.raft.protocol.space import Space

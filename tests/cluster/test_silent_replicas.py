@@ -15,7 +15,7 @@ from shardkv import ShardKVError
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.source import MAX_INDEX, PAGE_RETRIES, GroupView, SourceLost, read_log, wall_clocks
-from shardkv.client.transport.router import Router
+from shardkv.client.core.transport.router import Router
 from shardkv.observe.collecting.backup_times import report_backup
 from shardkv.observe.collecting.consistency_check import (
     SILENT_SECONDS,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client._async.clerk import AsyncShardClerk
 from shardkv.client.errors import (
     ClerkClosed,
     DeadlineExceeded,
@@ -18,7 +18,7 @@ from shardkv.client.errors import (
     PermissionDenied,
     TransactionConflict,
 )
-from shardkv.client.txn.idempotent import transact
+from shardkv.gateway.idempotent import transact
 from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.server import transaction_recovery
 from shardkv.state.machine import ShardMachine

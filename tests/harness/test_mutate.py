@@ -53,7 +53,7 @@ def test_a_constructor_keeps_its_attributes():
 
 
 def test_generated_code_and_tests_are_left_out():
-    assert workspace.is_source("raft/wal.py") and workspace.is_source("client/keys.py")
+    assert workspace.is_source("raft/wal.py") and workspace.is_source("client/_async/keys.py")
     left_out = "client/_sync/keys.py", "shardkv/kv_pb2.py", "shardkv/kv_pb2_grpc.py", "tests/helpers/cases.py"
     assert not any(map(workspace.is_source, left_out))
 
@@ -63,7 +63,7 @@ def test_the_tool_also_runs_the_costly_tests_that_make_test_leaves_out():
 
 
 def test_a_mutant_of_the_async_client_is_also_in_the_blocking_one():
-    (_, originals), (generated, twins) = workspace.Source(ROOT, "client/keys.py").variants()
+    (_, originals), (generated, twins) = workspace.Source(ROOT, "client/_async/keys.py").variants()
     assert generated.name == "shardkv.client._sync.keys" and originals
     assert {number: each.kind for number, each in twins.items()} == {n: m.kind for n, m in originals.items()}
 

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import Change, Reset
 from shardkv.access.authorizer import AccessControl
-from shardkv.client.limits import DEFAULT_LIMITS
+from shardkv.client.core.limits import DEFAULT_LIMITS
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.service import KVService
 from shardkv.raft.protocol.space import Space

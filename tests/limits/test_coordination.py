@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shardkv import ValueTooLarge
-from shardkv.client.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
+from shardkv.client.core.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
 from shardkv.client.queues.keys import QueueKeys
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.lock_queue import lock_keys

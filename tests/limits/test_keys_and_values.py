@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv import KeyTooLarge, TransactionTooLarge, ValueTooLarge
-from shardkv.client.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
+from shardkv.client.core.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
 from shardkv.state.ownership import State
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.transactions import MAX_PARTICIPANT_BYTES

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.client.limits import HIGHEST_LIMITS
+from shardkv.client.core.limits import HIGHEST_LIMITS
 from shardkv.wire.kv.frames import Limits
 from tests.limits.cluster import KIB, MIB, check_equal, long_keys, simulate
 from tests.limits.front_ends import HTTP_LINE_BYTES, REDIS_PREFIX

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from shardkv import KeyTooLarge, ValueTooLarge, testing
-from shardkv.client.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
+from shardkv.client.core.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
 from shardkv.kv_pb2_grpc import KVStub
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc.dialer import TcpDialer

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.client.limits import DEFAULT_LIMITS
+from shardkv.client.core.limits import DEFAULT_LIMITS
 from tests.limits.cluster import check_equal, simulate
 from tests.limits.front_ends import path_of
 from tests.limits.largest_calls import Data

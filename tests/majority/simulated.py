@@ -14,7 +14,7 @@ from contextlib import nullcontext
 from math import inf
 from unittest import mock
 
-from shardkv.client.runtime.waiting import Wakeup
+from shardkv.client.core.runtime.waiting import Wakeup
 from shardkv.raft.membership.reconfigure import transfer_leadership
 from shardkv.wire.kv.features import FLOOR
 from tests.helpers.waiting import eventually
@@ -86,7 +86,7 @@ class SimulatedCluster(Cluster):
             return function(*arguments, **options)
 
         replacements = {
-            "shardkv.client.runtime.waiting.Wakeup.block": block,
+            "shardkv.client.core.runtime.waiting.Wakeup.block": block,
             "shardkv.client._sync.driver._background": self._loop,
             "shardkv.client._sync.driver.TcpDialer": dialer,
             "shardkv.cli.session.TcpDialer": dialer,

@@ -5,10 +5,10 @@ import re
 import click
 
 from shardkv.cli.main import main
-from shardkv.client.core import MAX_OUTSTANDING
+from shardkv.client.core.clerk_core import MAX_OUTSTANDING
+from shardkv.client.core.commit.part_sizes import MAX_UNSPLIT_BYTES
+from shardkv.client.core.requests import MAX_OUTSTANDING_PER_CALL
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
-from shardkv.client.requests import MAX_OUTSTANDING_PER_CALL
-from shardkv.client.txn._part_sizes import MAX_UNSPLIT_BYTES
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS
 from shardkv.gateway.dispatch import OPTIONS as DISPATCH_OPTIONS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.backup.archiving.roster import Roster
-from shardkv.client.core import ClerkCore
+from shardkv.client.core.clerk_core import ClerkCore
 from shardkv.raft import compaction
 from shardkv.server.migration.service import MigrationService
 from shardkv.shardctrler.nodes.state import NodeTable

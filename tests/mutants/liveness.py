@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client.transport import replica_selector, router
-from shardkv.client.transport.batcher import LoadBatcher
-from shardkv.client.transport.router import Router
+from shardkv.client.core.transport import replica_selector, router
+from shardkv.client.core.transport.batcher import LoadBatcher
+from shardkv.client.core.transport.router import Router
 from shardkv.observe.diagnosing import availability
 from shardkv.raft.compaction import LogCompactor
 from shardkv.raft.protocol.allowance import FullDiskAllowance

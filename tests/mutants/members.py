@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.access.peer_users import PeerUsers
-from shardkv.client.transport.replica_selector import ExcludedReplicas
+from shardkv.client.core.transport.replica_selector import ExcludedReplicas
 from shardkv.process.serving import user_sources
 from shardkv.raft.monitoring.stall import StallDetector
 from shardkv.raft.protocol.membership import MembershipHistory

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from shardkv.client._async.queues import AsyncQueue
 from shardkv.client.queues import claims, worker
-from shardkv.client.queues.api import AsyncQueue
 from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim
 from shardkv.client.queues.clock import JobClock
 from shardkv.client.queues.keys import id_of, stamp_key

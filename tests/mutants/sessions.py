@@ -7,12 +7,12 @@ from collections.abc import Iterator
 import pytest
 
 from shardkv import shardkv_pb2 as kv
-from shardkv.client.operation_table import OperationTable
-from shardkv.client.operations import BULK_LANE, Operation
-from shardkv.client.orphans import Orphans
-from shardkv.client.requests import ScanPager
-from shardkv.client.transport.batcher import Batcher
-from shardkv.client.transport.replies import ReplyHandler
+from shardkv.client.core.operation_table import OperationTable
+from shardkv.client.core.operations import BULK_LANE, Operation
+from shardkv.client.core.orphans import Orphans
+from shardkv.client.core.requests import ScanPager
+from shardkv.client.core.transport.batcher import Batcher
+from shardkv.client.core.transport.replies import ReplyHandler
 from shardkv.raft.protocol.clock import ReplicatedClock
 from shardkv.raft.sessions import SessionEntry
 from shardkv.server.reads.budget import Budget

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.transport.replies import ReplyHandler
+from shardkv.client.core.transport.replies import ReplyHandler
 from shardkv.server.migration import source
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.shardctrler.machine import Claims

@@ -9,8 +9,8 @@ import pytest
 
 from shardkv.access import authorizer, payloads
 from shardkv.client._sync.transactions import Transaction
-from shardkv.client.operation_table import OperationTable
-from shardkv.client.operations import TransactionOperation
+from shardkv.client.core.operation_table import OperationTable
+from shardkv.client.core.operations import TransactionOperation
 from shardkv.client.txn.buffer import TransactionBuffer
 from shardkv.raft.sessions import SessionEntry
 from shardkv.server import transaction_recovery

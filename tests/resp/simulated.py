@@ -4,7 +4,7 @@ import asyncio
 import io
 from random import Random
 
-from shardkv.client.orphans import Barrier
+from shardkv.client.core.orphans import Barrier
 from shardkv.proxy.audit import CallerAudit
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix

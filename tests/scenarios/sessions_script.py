@@ -6,8 +6,8 @@ reply reach the client. A write is named by its sequence number.
 
 from random import Random
 
-from shardkv.client.operations import DETACHED, Operation, Session
-from shardkv.client.requests import pack_increment
+from shardkv.client.core.operations import DETACHED, Operation, Session
+from shardkv.client.core.requests import pack_increment
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.sessions import SessionEntry

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.wire.kv.frames import PUT
-from shardkv.wire.kv.reservations import Action, Request
 from shardkv.wire.kv.transactions import Body, pack
+from shardkv.wire.kv.turns import Action, Request
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 

@@ -28,7 +28,7 @@ from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable, Data
 from shardkv.shardctrler.nodes.options import SUPERVISORS
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import NOT_CONFIRMED, WITHOUT_SIZES, Code, reject
-from shardkv.wire.kv import frames, lock_queue, reservations
+from shardkv.wire.kv import frames, lock_queue, turns
 from shardkv.wire.kv.frames import GET, PUT, SCAN_OP, Limits, after_prefix
 from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.kv.transactions import Body, pack
@@ -599,8 +599,8 @@ def test_a_user_may_wait_only_for_locks_that_it_may_write(authorizer: AccessCont
 
 def test_a_user_may_reserve_only_keys_that_it_may_write(authorizer: AccessControl) -> None:
     def may_reserve(user: str, **fields: tuple) -> bool:
-        request = reservations.Request(reservations.Action.GUARD, bytes(16), 0, pack(Body(**fields)))
-        return authorizer.rejection(caller(user), "kv.reserve", reservations.pack_request(request)) is None
+        request = turns.Request(turns.Action.GUARD, bytes(16), 0, pack(Body(**fields)))
+        return authorizer.rejection(caller(user), "kv.reserve", turns.pack_request(request)) is None
 
     own, other = ((frames.PUT, b"app/a", b""),), ((frames.PUT, b"other", b""),)
     assert may_reserve("app", writes=own, ranges=((b"app/", b"app0", b""),)) and may_reserve("rw", writes=other)
@@ -611,14 +611,14 @@ def test_a_user_may_reserve_only_keys_that_it_may_write(authorizer: AccessContro
 
 
 def test_the_covers_of_a_wide_reservation_are_cut_at_the_users_prefixes(authorizer: AccessControl) -> None:
-    covers = (b"a", b"app/m", reservations.READ_COVER), (b"app/x", b"", reservations.WRITE_COVER)
-    request = reservations.Request(reservations.Action.GUARD, bytes(16), 0, pack(Body(ranges=covers)))
-    payload = reservations.pack_request(request)
+    covers = (b"a", b"app/m", turns.READ_COVER), (b"app/x", b"", turns.WRITE_COVER)
+    request = turns.Request(turns.Action.GUARD, bytes(16), 0, pack(Body(ranges=covers)))
+    payload = turns.pack_request(request)
     assert authorizer.rejection(caller("app"), "kv.reserve", payload) is None
     assert authorizer.admit(caller("rw"), "kv.reserve", payload) == payload
-    admitted = reservations.unpack_request(authorizer.admit(caller("app"), "kv.reserve", payload))
-    cut = (b"app/", b"app/m", reservations.READ_COVER), (b"app/x", b"app0", reservations.WRITE_COVER)
-    assert admitted.footprint == pack(Body(ranges=(*cut, (b"shared/", b"shared0", reservations.WRITE_COVER))))
+    admitted = turns.unpack_request(authorizer.admit(caller("app"), "kv.reserve", payload))
+    cut = (b"app/", b"app/m", turns.READ_COVER), (b"app/x", b"app0", turns.WRITE_COVER)
+    assert admitted.footprint == pack(Body(ranges=(*cut, (b"shared/", b"shared0", turns.WRITE_COVER))))
 
 
 def test_the_history_of_a_range_needs_the_permission_to_read_all_of_it(authorizer: AccessControl) -> None:

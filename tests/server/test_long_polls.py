@@ -8,8 +8,8 @@ from math import inf
 import pytest
 
 from shardkv.client import DeadlineExceeded
-from shardkv.client.txn.reservations import MAX_RESERVATIONS_PER_KEY, Reservation, footprint_of
-from shardkv.wire.kv.reservations import LONG_POLL_SECONDS, POLL_SECONDS, TURN_SECONDS
+from shardkv.client.core.commit.turns import MAX_RESERVATIONS_PER_KEY, Reservation, footprint_of
+from shardkv.wire.kv.turns import LONG_POLL_SECONDS, POLL_SECONDS, TURN_SECONDS
 from tests.client import scripted_transactions as scripted
 from tests.client.scripted_transactions import BOTH, Queues, body_of
 from tests.server.turn_leader import DROPPED, LEAVE, LONG_WAIT, TURN, WAIT, WAITING, Leader

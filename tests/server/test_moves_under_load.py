@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.client.requests import DEFAULT_TIMEOUT
+from shardkv.client.core.requests import DEFAULT_TIMEOUT
 from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.raft.protocol.space import Space
 from shardkv.server.migration.service import MigrationService

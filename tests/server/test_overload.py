@@ -13,9 +13,9 @@ from contextlib import suppress
 import pytest
 
 from shardkv.client import DeadlineExceeded, OutcomeUnknown
+from shardkv.client._async.transactions import UNLIMITED_ATTEMPTS
 from shardkv.client.queues.store import JobScan
-from shardkv.client.txn.api import UNLIMITED_ATTEMPTS
-from shardkv.wire.kv import reservations
+from shardkv.wire.kv import turns
 from tests.cluster.grpc_world import HERE, THERE
 from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
@@ -108,7 +108,7 @@ def test_a_crowd_completes_half_of_the_peak_with_few_messages(call, clerks):
             await asyncio.sleep(3)  # All first attempts run at once.
             assert await load.lowest_rate(10) >= peak / 2
             assert load.calls["kv.write"] <= (2.1 if call is hold_lock else 1.1) * load.completed
-            assert load.calls[reservations.METHOD] + load.calls["kv.queue"] <= 5 * load.completed
+            assert load.calls[turns.METHOD] + load.calls["kv.queue"] <= 5 * load.completed
 
     scenario()
 
@@ -245,8 +245,8 @@ async def test_readers_of_a_key_stop_queuing_once_it_no_longer_changes(world):
         await asyncio.sleep(1)
         await world.clerk().put("hot", "changed")
         await asyncio.sleep(3)
-        assert load.calls.pop(reservations.METHOD)
-        assert await load.lowest_rate(1) and not load.calls[reservations.METHOD]
+        assert load.calls.pop(turns.METHOD)
+        assert await load.lowest_rate(1) and not load.calls[turns.METHOD]
 
 
 @in_world(controllers=1, replicas=1, shards=2, network_faults=NetworkFaults(delay=(0.015, 0.025)))

@@ -24,9 +24,9 @@ from shardkv.client import (
     OutcomeUnknown,
     PartlyDeleted,
     TransactionClosed,
-    requests,
 )
-from shardkv.client.requests import OnProgress
+from shardkv.client.core import requests
+from shardkv.client.core.requests import OnProgress
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
 from shardkv.server.reads import pages as paging

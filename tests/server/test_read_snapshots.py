@@ -11,9 +11,9 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import BeingRestored, Busy, ClerkClosed, DeadlineExceeded, PermissionDenied, SnapshotExpired
+from shardkv.client.core.commit.coordinator import Coordinator
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
-from shardkv.client.txn.coordinator import Coordinator
 from shardkv.server.expiry.ticks import MIN_INTERVAL_SECONDS, TICK_SECONDS
 from shardkv.server.expiry.ttl_clock import ElapsedTime
 from shardkv.server.snapshots.options import DEFAULT_OPTIONS

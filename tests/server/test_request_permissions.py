@@ -11,10 +11,10 @@ from shardkv.access.unary import BATCH_READS, login_in, permission_for
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Role, User
 from shardkv.wire.calls import Permission
-from shardkv.wire.kv import reservations
+from shardkv.wire.kv import turns
 from shardkv.wire.kv.frames import PUT
-from shardkv.wire.kv.reservations import READ_COVER
 from shardkv.wire.kv.transactions import Body, pack, unpack
+from shardkv.wire.kv.turns import READ_COVER
 
 READ, WRITE = Permission.READ, Permission.WRITE
 
@@ -61,10 +61,8 @@ def test_a_call_without_metadata_has_no_login():
 )
 def test_a_cover_is_cut_to_its_overlaps_with_the_users_prefixes(prefixes, cover, cut):
     footprint = pack(Body(ranges=((*cover, READ_COVER),), writes=((PUT, prefixes[0], b""),)))
-    payload = reservations.pack_request(reservations.Request(reservations.Action.WAIT, bytes(16), 0, footprint))
-    restricted = reservations.unpack_request(
-        restrict_reservation(User("u", Role.READ_WRITE, prefixes), payload)
-    )
+    payload = turns.pack_request(turns.Request(turns.Action.WAIT, bytes(16), 0, footprint))
+    restricted = turns.unpack_request(restrict_reservation(User("u", Role.READ_WRITE, prefixes), payload))
     assert list(unpack(restricted.footprint).ranges) == [(*each, READ_COVER) for each in cut]
 
 

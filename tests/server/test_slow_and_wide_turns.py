@@ -8,14 +8,14 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.txn import covers
+from shardkv.client.core.commit import covers
 from shardkv.resp.transaction import MAX_OPERATIONS
 from shardkv.server.writes.turn_contender import Needs
 from shardkv.server.writes.turn_fairness import PROBATION_SECONDS, TICKET_GAP
-from shardkv.wire.kv import reservations
+from shardkv.wire.kv import turns as reservations
 from shardkv.wire.kv.frames import PUT, MalformedFrame
-from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.kv.transactions import MAX_KEYS, Body, unpack
+from shardkv.wire.kv.turns import TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.cluster.grpc_world import Context, leader, service_at
 from tests.helpers.cases import cases

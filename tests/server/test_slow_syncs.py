@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.operations import BULK_LANE, WRITE_TRAFFIC
+from shardkv.client.core.operations import BULK_LANE, WRITE_TRAFFIC
 from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.server.writes.base_latency import BaseLatencyMonitor
 from shardkv.wire.kv import frames

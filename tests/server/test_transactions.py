@@ -28,8 +28,8 @@ from shardkv.client import (
     TransactionTooLarge,
     ValueTooLarge,
 )
+from shardkv.client.core.operations import TransactionOperation
 from shardkv.client.errors import Claim
-from shardkv.client.operations import TransactionOperation
 from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler.access.accounts import Role, User
 from shardkv.state import commands

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.server.writes.turn_fairness import PROBATION_SECONDS, TICKET_GAP
 from shardkv.wire.kv.frames import PUT
-from shardkv.wire.kv.reservations import POLL_SECONDS, READ_COVER, WIDE_TURN_SECONDS, WRITE_COVER, Action
+from shardkv.wire.kv.turns import POLL_SECONDS, READ_COVER, WIDE_TURN_SECONDS, WRITE_COVER, Action
 from tests.helpers.cases import cases
 from tests.server.turn_leader import COMMIT, FREE, GUARD, JOIN, LEAVE, TURN, WAIT, Leader, body
 from tests.sim.environment.virtual_time import in_virtual_time

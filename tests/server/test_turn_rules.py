@@ -13,7 +13,8 @@ from shardkv.server.writes.turn_contender import Needs
 from shardkv.server.writes.turn_fairness import FREE_SECONDS, PROBATION_SECONDS, QUANTUM_SECONDS, TICKET_GAP
 from shardkv.state import commands
 from shardkv.wire.kv.frames import ABANDON, FORBIDDEN, GET, PUT, RENEW, TRANSACT, Limits
-from shardkv.wire.kv.reservations import (
+from shardkv.wire.kv.transactions import pack
+from shardkv.wire.kv.turns import (
     MAX_TICKET,
     POLL_SECONDS,
     READ_COVER,
@@ -23,7 +24,6 @@ from shardkv.wire.kv.reservations import (
     Action,
     Request,
 )
-from shardkv.wire.kv.transactions import pack
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.server.one_replica import read_frame, read_section
 from tests.server.turn_leader import (

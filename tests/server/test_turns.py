@@ -11,9 +11,9 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.client import DeadlineExceeded, TransactionConflict
 from shardkv.server.writes import turn_line
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv import reservations
+from shardkv.wire.kv import turns
 from shardkv.wire.kv.frames import MalformedFrame
-from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome
+from shardkv.wire.kv.turns import TURN_SECONDS, Action, Outcome
 from tests.cluster.grpc_world import Context, identity, leader, service_at
 from tests.helpers.cases import cases
 from tests.resp.simulated import SimulatedProxy
@@ -222,7 +222,7 @@ async def test_a_transaction_without_a_conflict_reserves_nothing(world):
         calls.clear()
         await clerk.transact(transfer, list(disturbances))
         await asyncio.sleep(0.1)
-        return reservations.METHOD in calls
+        return turns.METHOD in calls
 
     assert not await reserves()
     assert await reserves(TWO_GROUPS[0])
@@ -293,14 +293,14 @@ def test_a_waiter_that_freezes_with_locks_delays_the_others_only_briefly(pause):
 
 
 @pytest.mark.costly
-@group_handler(reservations.METHOD, None)
+@group_handler(turns.METHOD, None)
 def test_servers_without_reservations_are_not_asked_again():
     @in_small_world
     async def scenario(world):
         calls, note = [], world.network.on_arrival
         world.network.on_arrival = lambda method, *rest: calls.append(method) or note(method, *rest)
         await Contention(world, Random(1), TWO_GROUPS).run(4, 40, clerk_count=2)
-        assert 0 < calls.count(reservations.METHOD) <= 8
+        assert 0 < calls.count(turns.METHOD) <= 8
 
     scenario()
 
@@ -363,15 +363,15 @@ def test_the_line_is_bounded_and_malformed_requests_are_rejected(monkeypatch):
         outcomes = [(await server.turns.serve(request(b"%d" % number)))[0] for number in range(20)]
         assert outcomes[-1] is Outcome.DROPPED and len(server.turns) <= 8
         await asyncio.sleep(TURN_SECONDS + 0.01)
-        valid = reservations.pack_request(request(b"valid", ticket=(1 << 64) - 1))
+        valid = turns.pack_request(request(b"valid", ticket=(1 << 64) - 1))
         for _ in range(300):
             payload = bytearray(valid[: rng.choice([len(valid), rng.randint(1, len(valid))])])
             payload[rng.randrange(len(payload))] = rng.choice([0, 1, 3, 255])
-            assert parse_reply(await server.handle(reservations.METHOD, bytes(payload)))[0] in (
+            assert parse_reply(await server.handle(turns.METHOD, bytes(payload)))[0] in (
                 Code.OK,
                 Code.BAD_REQUEST,
             )
         with pytest.raises(MalformedFrame):
-            reservations.unpack_reply(b"\x09" * 9)
+            turns.unpack_reply(b"\x09" * 9)
 
     scenario()

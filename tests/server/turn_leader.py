@@ -10,8 +10,8 @@ from shardkv.server.writes.turns import Turns
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import PREPARE, PUT, WRITE, Limits
-from shardkv.wire.kv.reservations import Action, Outcome, Request, pack_checksums
 from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, pack, pack_prepare
+from shardkv.wire.kv.turns import Action, Outcome, Request, pack_checksums
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.server.sample_frames import frame_of
 from tests.state.versioned_groups import Groups

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client.transport.router import Router
+from shardkv.client.core.transport.router import Router
 from shardkv.gateway.controller_handlers import QUERY_SLOTS, ControllerHandlers
 from shardkv.gateway.errors import CallFailed
 from shardkv.raft.errors import Busy

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from shardkv.client.transport.router import Router
+from shardkv.client.core.transport.router import Router
 from shardkv.shardctrler.locating import shard_search
 from shardkv.shardctrler.locating.previous_owners import MAX_PAGE_CHANGES, MAX_PAGES, PreviousOwners
 from shardkv.shardctrler.shard_map import Change, Config, Group, Merge, Move, Shard, Split

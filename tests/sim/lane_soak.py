@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from random import Random
 from unittest import mock
 
-from shardkv.client import operations
-from shardkv.client.transport.batcher import Batcher
-from shardkv.client.transport.overflow import Overflow
+from shardkv.client.core import operations
+from shardkv.client.core.transport.batcher import Batcher
+from shardkv.client.core.transport.overflow import Overflow
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.expiry import ticks
 from shardkv.server.migration.options import MigrationOptions

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.requests import check_ttl
+from shardkv.client.core.requests import check_ttl
 from shardkv.raft.membership.reconfigure import transfer_leadership
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions

@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk, OutcomeUnknown
-from shardkv.client.transport import dispatcher
-from shardkv.client.transport.options import BatcherOptions
+from shardkv.client.core.transport import dispatcher
+from shardkv.client.core.transport.options import BatcherOptions
 from shardkv.raft import sessions
 from shardkv.raft.sessions import MAX_SEQ_WINDOW, SessionEntry
 from shardkv.state import machine

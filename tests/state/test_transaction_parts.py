@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.client.txn.participants import Attempt, Decision, PartSession
+from shardkv.client.core.commit.participants import Attempt, Decision, PartSession
 from shardkv.state.txn import participant
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.txn.participant import Participant, ParticipantState, ShardParticipants

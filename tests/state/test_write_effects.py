@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from shardkv.client.requests import pack_increment
+from shardkv.client.core.requests import pack_increment
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn import fast_path

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
+from shardkv.client.core.transport.router import Router
 from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions
-from shardkv.client.transport.router import Router
 from shardkv.gateway.clerks import BorrowedDialer
 from shardkv.gateway.forwarding import Forwarder
 from shardkv.gateway.principal import Principal

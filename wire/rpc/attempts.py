@@ -12,7 +12,7 @@ needs 1.5 s or more for every call. So a caller that can do without one replica 
 *absent*: there is no stream to it, although there are streams to a majority of its group.
 
 `retries.py` has the policy for repeated attempts. Puts and gets use neither module: a frame waits as long as
-its callers do (`client/transport/batcher.py`).
+its callers do (`client/core/transport/batcher.py`).
 """
 
 from __future__ import annotations

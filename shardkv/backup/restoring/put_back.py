@@ -24,7 +24,7 @@ from shardkv.backup.restoring.incident_times import DatedIncident, drained_group
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import Store
 from shardkv.client import AsyncShardClerk
-from shardkv.client.limits import DEFAULT_LIMITS
+from shardkv.client.core.limits import DEFAULT_LIMITS
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Gid, overlap
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS

@@ -45,7 +45,7 @@ from shardkv.cli.output import (
 )
 from shardkv.cli.session import with_session
 from shardkv.client import AsyncShardClerk, PermissionDenied, ShardKVError
-from shardkv.client.operations import Consistency
+from shardkv.client.core.operations import Consistency
 from shardkv.shardctrler.shard_map import Config, quote_key
 from shardkv.wire.util.text import plural
 

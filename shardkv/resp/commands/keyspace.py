@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import zip_longest
 
-from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client._async.clerk import AsyncShardClerk
 from shardkv.client.errors import OutcomeUnknown, PermissionDenied, ShardKVError
 from shardkv.resp.commands.numbers import is_below, parse_integer
 from shardkv.resp.read_budget import ReadBudget

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b, sha1
 
-from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client._async.clerk import AsyncShardClerk
 from shardkv.resp.commands.keyspace import RangeWork, matching, spans_of
 from shardkv.resp.commands.numbers import parse_integer, supported_ttl
 from shardkv.resp.replies import OK, CommandError, Reply

@@ -1,7 +1,7 @@
 """Keeps the promise that a small reply to single-key reads shows one instant, even if its frame has paused.
 
 A reply does not say whether its frame has paused. Clerks of every release assume that it has not, if the reply
-is smaller than a slice (`client/transport/replies.py`). But on a slow disk, a slice also has a time limit.
+is smaller than a slice (`client/core/transport/replies.py`). But on a slow disk, a slice also has a time limit.
 
 So after each pause, a frame validates what it has read, like an optimistic transaction. If none of those keys
 was written meanwhile, their results hold at the new instant too. Otherwise the reply must end, and the clerk

@@ -9,7 +9,7 @@ from shardkv.server.service import CallHandler, Service
 from shardkv.server.writes.reservations import MAX_RETRY_SECONDS, Waiters
 from shardkv.server.writes.turns import Turns
 from shardkv.wire.calls import ok_reply
-from shardkv.wire.kv import reservations
+from shardkv.wire.kv import turns as reservations
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.interface import Dialer
 

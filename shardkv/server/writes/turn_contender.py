@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 
 from shardkv.server.writes.reservations import Footprint
 from shardkv.state.txn.lock_table import LockTable
-from shardkv.wire.kv.reservations import TURN_SECONDS, WIDE_TURN_SECONDS, WRITE_COVER, write_checksum
 from shardkv.wire.kv.transactions import Body
+from shardkv.wire.kv.turns import TURN_SECONDS, WIDE_TURN_SECONDS, WRITE_COVER, write_checksum
 
 
 class Needs:
     """The locks that a transaction would hold, in a form that finds conflicts quickly.
 
     A *wide* transaction has too many keys to name them all. It sends *covers* instead, which are ranges that
-    contain them, each tagged as read or written (`wire/kv/reservations.py`).
+    contain them, each tagged as read or written (`wire/kv/turns.py`).
     """
 
     __slots__ = ("footprint", "is_wide", "keys", "locks", "written_ranges")

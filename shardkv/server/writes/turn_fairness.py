@@ -28,7 +28,7 @@ from shardkv.server.writes.reservations import MAX_RESERVED_BYTES
 from shardkv.server.writes.turn_contender import Contender, Needs, Usage
 from shardkv.server.writes.turn_line import ORDER, Line
 from shardkv.state.txn.lock_table import LockTable
-from shardkv.wire.kv.reservations import TURN_SECONDS
+from shardkv.wire.kv.turns import TURN_SECONDS
 
 # A slow client delays another's contender by less than this plus one turn.
 QUANTUM_SECONDS = TURN_SECONDS / 2

@@ -22,8 +22,8 @@ from shardkv.server.writes.reservations import Footprint, Waiters, footprint
 from shardkv.server.writes.turn_contender import Contender, Guard
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import ABANDON, RENEW, TRANSACTIONS, WRITE, MalformedFrame
-from shardkv.wire.kv.reservations import unpack_checksums
 from shardkv.wire.kv.transactions import TWO_PHASE_KINDS, Body, unpack
+from shardkv.wire.kv.turns import unpack_checksums
 from shardkv.wire.rpc.held_calls import holding_call
 from shardkv.wire.util.tasks import resolve
 

@@ -14,7 +14,7 @@ from operator import attrgetter
 
 from shardkv.server.writes.reservations import MAX_RESERVED_BYTES, MAX_WAITERS
 from shardkv.server.writes.turn_contender import Contender, Needs
-from shardkv.wire.kv.reservations import MAX_TICKET
+from shardkv.wire.kv.turns import MAX_TICKET
 from shardkv.wire.rpc.fairness import FairSlots
 from shardkv.wire.util.tasks import cancel, resolve
 

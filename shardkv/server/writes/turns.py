@@ -20,8 +20,8 @@ The rules of `turn_fairness.py` only drop contenders and move them back, so they
 these invariants. `tests/server/test_turn_rules.py` has a test for each rule, and `test_slow_and_wide_turns.py`
 beside it checks the delays that clients see.
 
-This file handles the requests, which are long polls (`wire/kv/reservations.py`). `Reservation` in
-`client/txn/reservations.py` sends them. This file uses five parts, which are all in this directory:
+This file handles the requests, which are long polls (`wire/kv/turns.py`). `Reservation` in
+`client/core/commit/turns.py` sends them. This file uses five parts, which are all in this directory:
 
     turn_contender.py   the records: `Contender`, its `Needs` and its `Guard`
     turn_line.py        who waits for whom
@@ -99,8 +99,8 @@ from shardkv.server.writes.turn_fairness import Fairness
 from shardkv.server.writes.turn_guards import Guards
 from shardkv.server.writes.turn_line import Line
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.kv.reservations import NO_TICKET, POLL_SECONDS, TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.kv.transactions import unpack
+from shardkv.wire.kv.turns import NO_TICKET, POLL_SECONDS, TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.rpc.fairness import CONNECTION, OWNER
 from shardkv.wire.util.tasks import cancel, resolve
 

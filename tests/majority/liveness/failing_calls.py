@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.operations import MAX_SMALL_CALL_OPERATIONS
+from shardkv.client.core.operations import MAX_SMALL_CALL_OPERATIONS
 from tests.majority.liveness.model import Caller
 from tests.majority.liveness.operations import AREAS
 from tests.majority.liveness.probes import failure_of

@@ -21,7 +21,7 @@ from itertools import product
 from random import Random
 from unittest import mock
 
-from shardkv.client.operations import MAX_LAG_SECONDS
+from shardkv.client.core.operations import MAX_LAG_SECONDS
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.pacing import Pacer
@@ -345,7 +345,7 @@ def run_seed(
     scale = (outlast or DEFAULT_TIMERS).session_ttl_ms / DEFAULT_TIMERS.session_ttl_ms
     with (
         loop.logging_disabled(),
-        mock.patch("shardkv.client.operations.MAX_LAG_SECONDS", scale * MAX_LAG_SECONDS),
+        mock.patch("shardkv.client.core.operations.MAX_LAG_SECONDS", scale * MAX_LAG_SECONDS),
     ):
         return loop.run(main(), seed=seed)
 

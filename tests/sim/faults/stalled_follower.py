@@ -10,8 +10,8 @@ import asyncio
 from random import Random
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace, SessionExpired
-from shardkv.client.operations import Consistency
 from shardkv.client.watches.manager import Change
 from shardkv.raft.protocol.space import Space
 from tests.sim.faults.replacement import replace

@@ -2,9 +2,9 @@
 
 The rules are production code: the participant and its lock table (`shardkv/state/txn/participant.py`),
 session entries and replicated time (`raft/sessions.py`), and the coordinator's decisions
-(`client/txn/participants.py`). One log entry is one call here. A shard moves atomically, with its session
-entries and participants, because that is how a migration looks to clients. Everything else uses messages that
-may be delayed, duplicated or lost. `tx_walk.py` chooses the steps.
+(`client/core/commit/participants.py`). One log entry is one call here. A shard moves atomically, with its
+session entries and participants, because that is how a migration looks to clients. Everything else uses
+messages that may be delayed, duplicated or lost. `tx_walk.py` chooses the steps.
 
 Every key holds a list, and every write appends to it, so the final values give the order of all writes.
 """
@@ -18,7 +18,7 @@ from itertools import pairwise
 from math import inf
 from random import Random
 
-from shardkv.client.txn.participants import Attempt, Decision, PartSession, span_of, split_to_fit
+from shardkv.client.core.commit.participants import Attempt, Decision, PartSession, span_of, split_to_fit
 from shardkv.raft.sessions import SessionClock, SessionEntry
 from shardkv.shardctrler.shard_map import KeyRange, overlap
 from shardkv.state.txn.participant import (

@@ -13,7 +13,7 @@ from itertools import count
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.requests import DEFAULT_TIMEOUT
+from shardkv.client.core.requests import DEFAULT_TIMEOUT
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code

@@ -23,7 +23,7 @@ from tests.sim.faults.strikes import short_session_pages
 SHRUNK_SHARES = (0.0, 0.2, 0.7)
 # A module with one of its limits, and the small values that a seed may give it.
 LIMITS = {
-    ("shardkv.client.requests", "SCAN_PAGE_PAIRS"): (2, 3),
+    ("shardkv.client.core.requests", "SCAN_PAGE_PAIRS"): (2, 3),
     ("shardkv.client.snapshots.client", "FRAME_KEYS"): (1, 2),
     ("shardkv.gateway.service", "MAX_LIST_READS"): (1, 2),
     ("shardkv.resp._key_queues", "MAX_COMMANDS"): (2, 3),
@@ -60,7 +60,7 @@ def small_limits(seed: int) -> Iterator[None]:
         )
         patches.enter_context(mock.patch("shardkv.server.reads.operations.Budget", small))
         if rng.random() < shrunk_share:
-            dispatcher = import_module("shardkv.client.transport.dispatcher")
+            dispatcher = import_module("shardkv.client.core.transport.dispatcher")
             options = replace(dispatcher.BATCHER_OPTIONS, max_frame_operations=rng.choice(FRAME_OPERATIONS))
             patches.enter_context(mock.patch.object(dispatcher, "BATCHER_OPTIONS", options))
         yield

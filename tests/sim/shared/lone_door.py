@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.client.transport.direct import Attempt, Reply, Result, Route
+from shardkv.client.core.transport.direct import Attempt, Reply, Result, Route
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.frames import APPEND, INCR
 from shardkv.wire.kv.transactions import without_ttl

@@ -8,9 +8,9 @@ from unittest import mock
 
 import pytest
 
+from shardkv.client.core.operations import WRITE_TRAFFIC
+from shardkv.client.core.transport.direct import NOT_SENT, Attempt, Reply, Result, Route
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown
-from shardkv.client.operations import WRITE_TRAFFIC
-from shardkv.client.transport.direct import NOT_SENT, Attempt, Reply, Result, Route
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.frames import INCR, Status, pack_delta
 from tests.sim.workloads.lone_clerks import MAX_SECONDS_TO_NEXT_WRITE, LoneClerk, Signal, SimStream

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.client.requests import DEFAULT_TIMEOUT
+from shardkv.client.core.requests import DEFAULT_TIMEOUT
 from shardkv.shardctrler.shard_map import Shard
 from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults

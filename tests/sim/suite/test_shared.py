@@ -9,10 +9,10 @@ import pytest
 
 from shardkv import kv_pb2
 from shardkv.client import AsyncShardClerk
-from shardkv.client.keys import AsyncBatch
+from shardkv.client._async.keys import AsyncBatch
+from shardkv.client._async.snapshots import AsyncSnapshot
+from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.mirrors.api import AsyncMirror
-from shardkv.client.snapshots.api import AsyncSnapshot
-from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from shardkv.resp.dispatch import COMMANDS
 from shardkv.resp.session import SESSION_COMMANDS
 from tests.check.sources import ROOT

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.client.deadlines import DeadlineSweeper
+from shardkv.client.core.deadlines import DeadlineSweeper
 from shardkv.client.errors import ShardKVError
 from tests.sim.workloads.timeouts import LateCall, checking_timeouts
 from tests.sim.world import World, in_world

@@ -17,8 +17,8 @@ from random import Random
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.core.operations import MAX_SMALL_CALL_OPERATIONS
 from shardkv.client.errors import BatchError, OutcomeUnknown, SessionExpired, ShardKVError
-from shardkv.client.operations import MAX_SMALL_CALL_OPERATIONS
 from shardkv.state.change_buffer import ChangeBuffer
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from tests.sim.workloads.pipelines import DONE, NOT_DONE, UNKNOWN, OutOfOrder

@@ -1,4 +1,4 @@
-"""The simulator's I/O driver for the direct path (`client/transport/direct.py`), with simulated signals.
+"""The simulator's I/O driver for the direct path (`client/core/transport/direct.py`), with simulated signals.
 
 It takes the same steps as the blocking driver, on the simulated network. A task stands for a caller's thread.
 """
@@ -11,10 +11,10 @@ from random import Random
 from typing import Any
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.core.operations import DETACHED, WRITE_TRAFFIC, OperationFactory
+from shardkv.client.core.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result, Route
+from shardkv.client.core.transport.options import DirectOptions
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
-from shardkv.client.operations import DETACHED, WRITE_TRAFFIC, OperationFactory
-from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result, Route
-from shardkv.client.transport.options import DirectOptions
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.interface import Dialer
 from tests.sim.workloads.mixed import Workload

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import (
     DeadlineExceeded,
     NotANumber,
@@ -18,7 +19,6 @@ from shardkv.client.errors import (
     ShardKVError,
     Unavailable,
 )
-from shardkv.client.operations import Consistency
 from tests.check.linearizability import NO_NUMBER, Operation, check
 from tests.sim.loop import Host, world_time
 

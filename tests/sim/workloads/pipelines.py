@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from random import Random
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.core.operations import MAX_SMALL_CALL_OPERATIONS
 from shardkv.client.errors import BatchError, OutcomeUnknown, ShardKVError
-from shardkv.client.operations import MAX_SMALL_CALL_OPERATIONS
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from tests.sim.loop import Host
 

@@ -21,13 +21,13 @@ from math import inf
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client._async.queues import AsyncQueue
+from shardkv.client._async.snapshots import AsyncSnapshot
+from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.coordination.locks import AsyncLock
-from shardkv.client.core import ClerkCore
-from shardkv.client.operation_table import OperationTable
-from shardkv.client.operations import LOAD_LANE, LoadWrite
-from shardkv.client.queues.api import AsyncQueue
-from shardkv.client.snapshots.api import AsyncSnapshot
-from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
+from shardkv.client.core.clerk_core import ClerkCore
+from shardkv.client.core.operation_table import OperationTable
+from shardkv.client.core.operations import LOAD_LANE, LoadWrite
 from shardkv.client.watches.api import AsyncWatch
 from shardkv.wire.kv.frames import Status
 from tests.cluster.grpc_world import FrontEnd

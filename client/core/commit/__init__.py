@@ -1,0 +1,9 @@
+"""The commit of a transaction that spans several groups, and the turns at contended keys.
+
+Begin with `coordinator.py`. This belongs to the core, because only the dispatcher finds out whether a
+transaction spans several groups. What a program does before the commit is in `client/txn/`.
+
+    coordinator.py   runs two-phase commit
+    participants.py  splits a transaction into parts, whose sizes `part_sizes.py` limits, and counts the votes
+    turns.py         waits for a turn at contended keys, with the help of `covers.py` and `pollers.py`
+"""
