@@ -33,7 +33,7 @@ from rocksdict import AccessType, Options, Rdict
 
 from bench.command import chosen_scenarios
 from bench.live import REST_SECONDS, Appenders, LiveCluster, in_background
-from shardkv.cli.options import run_async
+from shardkv.cli.shared.options import run_async
 from shardkv.client import AsyncShardClerk, Change, Reset, ShardClerk
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.rpc.dialer import TcpDialer

@@ -4,7 +4,7 @@
     python -m scripts.unasync --check    # Lists the stale ones, as `make lint` does.
 
 The one real difference, how a call reaches the clerk's core, is in `client/_async/driver.py` and
-`client/_sync/driver.py`. For `ShardAdmin`, it is in `shardkv/admin/_drivers.py`.
+`client/_sync/driver.py`. For `ShardAdmin`, it is in `shardkv/admin/api/drivers.py`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MADE = {
     "client/_async/snapshots.py": "client/_sync/snapshots.py",
     "client/_async/transactions.py": "client/_sync/transactions.py",
     "client/_async/undo.py": "client/_sync/undo.py",
-    "shardkv/admin/api.py": "shardkv/admin/_sync_api.py",
+    "shardkv/admin/api/async_admin.py": "shardkv/admin/api/blocking_admin.py",
 }
 
 

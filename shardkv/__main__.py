@@ -31,7 +31,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, outside)
     # Every container runs this every few seconds, so it skips the large imports.
     if sys.argv[1:2] == ["health"]:
-        from shardkv.cli import probe
+        from shardkv.cli.operate import probe
 
         status = probe.run(sys.argv[2:])
         if status is not None:

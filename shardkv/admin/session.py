@@ -23,7 +23,7 @@ FOLLOW_AFTER_SECONDS = 1.0
 
 @contextmanager
 def rejected_certificate_as_outage() -> Iterator[None]:
-    """Report a certificate that `cli/first_contact.py` has found rejected as a timeout would report it."""
+    """Report a certificate that `shared/first_contact.py` has found rejected as a timeout would report it."""
     try:
         yield
     except AccessDenied as error:

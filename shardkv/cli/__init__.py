@@ -1,23 +1,17 @@
 """The `shardkv` command line, built on click.
 
-Begin with `main.py`, which finds a command in `command_table.py` and reports all errors. It imports a module of
-`commands/` only when one of its commands runs. A command parses its arguments, calls the client or
-`shardkv.admin`, and prints the result. No module imports a command, so what commands share is in this package:
+Begin with `data/keys.py`, whose `put` shows the three steps of a command: click parses the arguments, the
+client or `shardkv.admin` does the work, and the command prints the result. The docstring of a command is its
+help, from which docs/command-reference.md is generated.
 
-    Parsing     `common.py` has the building blocks of all commands, and `options.py` the connection options.
-                `keys.py`, `key_ranges.py`, `times.py`, `timeouts.py` and `ttl_options.py` each read one kind of
-                argument. `server_options.py`, `backup_options.py` and `restore_options.py` have the options of
-                related commands. `ignored_options.py` warns of options that have no effect.
-    Connecting  `clerk.py` creates a clerk from the options, and `session.py` an admin's session.
-                `node_login.py` logs in with a node's certificate. `first_contact.py` detects a rejected one.
-    Printing    `output.py` formats tables and JSON, and `layout.py` wraps them for a terminal. `progress.py`
-                shows progress, and `waiting.py` what a change waits for. `status_table.py`, `node_table.py`,
-                `map_changes.py` and `departed_groups.py` each print one kind of result.
+`main.py` reports all errors, and imports a command only when it runs. It finds it in `command_table.py`, or
+for `admin …` in `admin_group.py`. Each subject has a folder, and what two subjects need is in `shared/`:
 
-Some commands need more than that:
-
-    probe.py            the fast path of `shardkv health`, for the probes of containers
-    supervisor.py       ends the program of `shardkv lock` before its lease ends
-    archive_service.py  installs the archiver as a service; `archive_log.py` prints its log
-    keyboard.py         reads the key that ends a full-screen view
+    data/       keys, transactions, watches, locks, queues, imports and past changes
+    shard_map/  join, leave, move and whatever else reads or changes the map
+    operate/    the status, and the members, nodes and feature levels of a running cluster
+    run/        starting clusters and processes
+    backups/    backups, the archiver and restores
+    access/     certificates, users and quotas
+    measure/    the loads `bench` and `verify`
 """

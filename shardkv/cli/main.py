@@ -15,10 +15,10 @@ import click
 
 from shardkv.admin.errors import INTERRUPTED, USAGE, Failed, explain_error, kind_of
 from shardkv.cli.command_table import COMMANDS, POSIX_COMMANDS, SECTIONS
-from shardkv.cli.common import TRACEBACK_VARIABLE, LazyGroup, report_failure, sanitize_error, wants_json
-from shardkv.cli.ignored_options import ARGUMENTS
-from shardkv.cli.output import begin_output
-from shardkv.cli.umask import make_files_private
+from shardkv.cli.shared.common import TRACEBACK_VARIABLE, LazyGroup, report_failure, sanitize_error, wants_json
+from shardkv.cli.shared.ignored_options import ARGUMENTS
+from shardkv.cli.shared.output import begin_output
+from shardkv.cli.shared.umask import make_files_private
 from shardkv.wire.util.extras import SERVER_PACKAGES
 from shardkv.wire.util.platform import IS_POSIX, is_closed_pipe
 
@@ -226,7 +226,7 @@ def _similar_commands(context: click.Context, typed: str) -> list[str]:
 
 @click.group(
     cls=RootGroup,
-    lazy={name: f"shardkv.cli.commands.{where}" for name, where in COMMANDS.items()},
+    lazy={name: f"shardkv.cli.{where}" for name, where in COMMANDS.items()},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(package_name="shardkv")

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Self
 # pytest loads this module in every run, even where only the client is installed. So it imports the rest of
 # shardkv only when a cluster is used.
 if TYPE_CHECKING:
-    from shardkv.admin._sync_api import ShardAdmin
-    from shardkv.admin.api import AsyncShardAdmin
+    from shardkv.admin.api.async_admin import AsyncShardAdmin
+    from shardkv.admin.api.blocking_admin import ShardAdmin
     from shardkv.client import AsyncShardClerk, Operator, ShardClerk
     from shardkv.local.cluster import Cluster
     from shardkv.local.processes import Process
@@ -207,13 +207,13 @@ class ThrowawayCluster:
 
     def admin(self, timeout: float = 30.0) -> ShardAdmin:
         """A new blocking admin, which logs in as the operator. Later tests see its changes of the map."""
-        from shardkv.admin._sync_api import ShardAdmin
+        from shardkv.admin.api.blocking_admin import ShardAdmin
 
         return ShardAdmin(self.controllers, timeout, **self._credentials_of_operator())
 
     def async_admin(self, timeout: float = 30.0) -> AsyncShardAdmin:
         """Like `admin`, for asyncio."""
-        from shardkv.admin.api import AsyncShardAdmin
+        from shardkv.admin.api.async_admin import AsyncShardAdmin
 
         return AsyncShardAdmin(self.controllers, timeout, **self._credentials_of_operator())
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 
-from shardkv.admin.archiving import ArchiveRunner
+from shardkv.admin.backups.archiving import ArchiveRunner
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.tasks import cancel_and_wait

@@ -162,7 +162,7 @@ def simulate(words, check, seed=0):
     with (
         loop.logging_disabled(),
         mock.patch.object(asyncio, "to_thread", inline),
-        mock.patch("shardkv.cli.commands.backup.open_given_store", return_value=store),
-        mock.patch("shardkv.cli.commands.restore.open_given_store", return_value=store),
+        mock.patch("shardkv.cli.backups.backup.open_given_store", return_value=store),
+        mock.patch("shardkv.cli.backups.restore.open_given_store", return_value=store),
     ):
         loop.run(main(), limit=2000)

@@ -11,7 +11,7 @@ from random import Random
 from types import SimpleNamespace
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.admin.archiving import ArchiveRunner
+from shardkv.admin.backups.archiving import ArchiveRunner
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.history.archive import ArchivedGroup
 from shardkv.backup.manifest import BackupError

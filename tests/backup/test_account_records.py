@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from bench.live import LiveCluster, attempt
-from shardkv.admin import revocations
+from shardkv.admin.access import revocations
 from shardkv.admin.errors import Failed
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.history.account_records import AccountRecorder, list_records, read_record

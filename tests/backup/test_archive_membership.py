@@ -17,7 +17,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.archiving import ArchiveRunner
+from shardkv.admin.backups.archiving import ArchiveRunner
 from shardkv.backup.archiving.archiver import Archiver, Break
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.history.archive import Watermark, read_all_ends, watermark_name
@@ -26,7 +26,7 @@ from shardkv.backup.manifest import BackupError, Manifest, manifest_name
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
 from shardkv.backup.retention import catalog
-from shardkv.cli.commands.backup import _print_listing, _read_listing
+from shardkv.cli.backups.backup import _print_listing, _read_listing
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.text import format_time

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.admin.archive_job import ArchiveJob, BackupPlan
-from shardkv.admin.archiving import ARCHIVE_BACKOFF_SECONDS, keep_trying
+from shardkv.admin.backups.archive_job import ArchiveJob, BackupPlan
+from shardkv.admin.backups.archiving import ARCHIVE_BACKOFF_SECONDS, keep_trying
 from shardkv.backup.archiving.leases import RENEW_SECONDS
 from shardkv.backup.manifest import BackupError, Damaged
 from shardkv.backup.stores.encryption import KEY_ID_FILE

@@ -20,7 +20,7 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, Appenders, LiveCluster, attempt, free_port_base
-from shardkv.admin.restore_settings import DISABLED_USERS
+from shardkv.admin.backups.restore_settings import DISABLED_USERS
 from shardkv.backup import source as source_module
 from shardkv.backup.creation import create, log_tail
 from shardkv.backup.manifest import BackupError, Manifest
@@ -344,7 +344,9 @@ def test_an_interrupted_restore_can_be_repeated(
         assert everything(other) == {}
         kill_restore(other, url)
         with monkeypatch.context() as patch:
-            patch.setattr("shardkv.admin.restore.restore_retention", Mock(side_effect=BackupError("cut off")))
+            patch.setattr(
+                "shardkv.admin.backups.restore.restore_retention", Mock(side_effect=BackupError("cut off"))
+            )
             cut = CliRunner().invoke(main, ["restore", url], env=other.environment)
         assert cut.exit_code == 1 and "cut off" in cut.stderr, cut.output
         run_json(other, "restore", url)  # Otherwise the retention rule could not be restored.

@@ -27,7 +27,7 @@ from shardkv.backup.manifest import (
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.open import open_store
 from shardkv.backup.stores.store import chunk_name, compress
-from shardkv.cli.commands.restore import restore
+from shardkv.cli.backups.restore import restore
 from shardkv.wire.util.text import format_time
 from tests.backup.in_memory import InMemory
 from tests.helpers.cases import examples

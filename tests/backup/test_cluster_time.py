@@ -100,7 +100,7 @@ def test_the_floor_of_restored_versions_follows_no_single_clock(error_ms, is_at_
         await new.wait_for_levels()
         with (
             wrong_callers_clock(0 if is_at_server else error_ms),
-            mock.patch("shardkv.cli.commands.restore.open_given_store", return_value=store),
+            mock.patch("shardkv.cli.backups.restore.open_given_store", return_value=store),
         ):
             done = await Console(new).type("restore", "URL")
         assert done.exit_code == 0, done.output

@@ -13,7 +13,7 @@ from shardkv.backup.stores.encryption import make_key_file, read_key_file
 from shardkv.backup.stores.object_store import find_credentials
 from shardkv.backup.stores.open import open_store
 from shardkv.cli.main import main
-from shardkv.cli.options import find_controllers, read_token
+from shardkv.cli.shared.options import find_controllers, read_token
 from shardkv.client._sync import driver
 from shardkv.client.endpoint import from_environment, from_url
 from shardkv.local.cluster import Cluster

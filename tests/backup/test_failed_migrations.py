@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from shardkv.admin.archiving import BACKUP_BACKOFF_SECONDS, keep_trying
+from shardkv.admin.backups.archiving import BACKUP_BACKOFF_SECONDS, keep_trying
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.creation.schedule import Schedule
 from shardkv.backup.history.entry_times import TOLERANCE_MS

@@ -276,7 +276,9 @@ def test_before_loss_puts_back_the_newest_values_from_before_each_incident(simul
         await operator.suffer(second, gid)
         await operator.archive()
         await operator.clerk.delete_range(b"", b"")
-        with mock.patch("shardkv.admin.put_back.read_cluster_time", return_value=operator.now_ms() + 2_000_000):
+        with mock.patch(
+            "shardkv.admin.backups.put_back.read_cluster_time", return_value=operator.now_ms() + 2_000_000
+        ):
             preview = await operator.run("backup put-back URL --before-loss --dry-run -o json")
             assert json.loads(preview.stdout)["missing"] == 5 and await operator.clerk.count() == 0
             done = await operator.run("backup put-back URL --before-loss")

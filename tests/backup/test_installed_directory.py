@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.admin.errors import Failed
 from shardkv.backup.stores.store import chunk_name
-from shardkv.cli import archive_service
+from shardkv.cli.backups import archive_service
 from shardkv.node import systemd
 
 

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from shardkv.backup.restoring import cluster_writer
-from shardkv.cli.backup_options import open_given_store
+from shardkv.cli.backups.backup_options import open_given_store
 from shardkv.client import Change, Reset, Synced
 from shardkv.server.reports import load_reports
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS

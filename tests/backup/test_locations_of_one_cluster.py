@@ -12,7 +12,7 @@ from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.retention.location_owner import ForeignArchive, check_own_location
 from shardkv.backup.retention.reserve import RESERVE_NAME
-from shardkv.cli.archive_service import _find_other_file
+from shardkv.cli.backups.archive_service import _find_other_file
 from tests.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory

@@ -29,7 +29,7 @@ from shardkv.backup.restoring.cluster_writer import (
 )
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.source import Throttle
-from shardkv.cli.backup_options import open_given_store
+from shardkv.cli.backups.backup_options import open_given_store
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard

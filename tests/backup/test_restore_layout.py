@@ -15,7 +15,7 @@ from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring import _layout, cluster_writer
 from shardkv.backup.restoring.cluster_writer import HAS_DATA, abort, list_all_locks
 from shardkv.backup.restoring.restore import Restore
-from shardkv.cli.backup_options import open_given_store
+from shardkv.cli.backups.backup_options import open_given_store
 from shardkv.client import BeingRestored
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS

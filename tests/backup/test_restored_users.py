@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from shardkv.access.callers import authenticate_token, user_of
+from shardkv.admin.backups.restore_settings import accounts_to_restore, restore_users
 from shardkv.admin.errors import Failed
-from shardkv.admin.restore_settings import accounts_to_restore, restore_users
 from shardkv.backup.history.account_records import AccountRecord
 from shardkv.backup.manifest import BackupError, Damaged
 from shardkv.backup.restoring.restored_accounts import RestoredAccounts

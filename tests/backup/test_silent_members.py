@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.archiving import ArchiveRunner
+from shardkv.admin.backups.archiving import ArchiveRunner
 from shardkv.backup import source
 from shardkv.backup.archiving import archiver as archiver_module
 from shardkv.backup.archiving.archiver import MAX_TRANSFERS, MEMBER_WAIT_SECONDS

@@ -24,7 +24,7 @@ from tests.sim.environment.virtual_time import in_virtual_time
 def store(monkeypatch):
     store = InMemory()
     monkeypatch.setattr(asyncio, "to_thread", inline)
-    monkeypatch.setattr("shardkv.cli.commands.backup.open_given_store", lambda *_: store)
+    monkeypatch.setattr("shardkv.cli.backups.backup.open_given_store", lambda *_: store)
     return store
 
 

@@ -238,8 +238,8 @@ ALLOWED_IMPORTERS = {
         "wire/security/secret_rotation.py",
         "wire/security/tls.py",
         "wire/security/tls_contexts.py",
-        "shardkv/admin/issuers.py",
-        "shardkv/admin/revocations.py",
+        "shardkv/admin/access/issuers.py",
+        "shardkv/admin/access/revocations.py",
         "shardkv/backup/stores/encryption.py",
         "shardkv/process/certificates.py",
     ),
@@ -251,8 +251,8 @@ ALLOWED_IMPORTERS = {
         "shardkv/process/directory/identity.py",
         "shardkv/backup/release_0_1.py",
     ),
-    "grpc": ("shardkv/gateway/", "shardkv/http/errors.py", "bench/", "shardkv/cli/commands/health.py"),
-    "grpc_health": ("shardkv/gateway/health.py", "shardkv/cli/commands/health.py"),
+    "grpc": ("shardkv/gateway/", "shardkv/http/errors.py", "bench/", "shardkv/cli/operate/health.py"),
+    "grpc_health": ("shardkv/gateway/health.py", "shardkv/cli/operate/health.py"),
     "grpc_reflection": ("shardkv/gateway/health.py",),
     "kombu": ("shardkv/celery/", "shardkv/kombu_plugin.py"),
     "matplotlib": ("shardkv/load/plot.py",),
@@ -290,7 +290,7 @@ ALLOWED_IMPORTERS = {
 # These files must not even inherit private names: they use `client/internal.py`.
 USE_CLERK_INTERNALS = ("shardkv/gateway/", "shardkv/proxy/clerk.py", "shardkv/resp/clerk.py")
 # These files may import dynamically, because they load clients or commands lazily.
-DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py"}
+DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/shared/common.py"}
 # These files format errors for people, so they may use class names. Between processes, an error is a code.
 MAY_NAME_CLASSES = (
     "client/txn/functions.py",  # It finds the class in which a method was defined.

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import click
 from click.testing import CliRunner, Result
 
-from shardkv.cli import options
 from shardkv.cli.main import main
+from shardkv.cli.shared import options
 from shardkv.testing import ThrowawayCluster
 
 CLOSED_ADDRESS = "127.0.0.1:1"  # Nothing listens on this privileged port.

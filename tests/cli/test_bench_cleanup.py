@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from shardkv.admin.bench_boundaries import MAX_MIGRATED_KEYS, remove_boundaries
 from shardkv.admin.session import Session
-from shardkv.cli.bench_view import LiveView
+from shardkv.admin.shard_map.bench_boundaries import MAX_MIGRATED_KEYS, remove_boundaries
+from shardkv.cli.measure.bench_view import LiveView
 from shardkv.load.driver import _async_operations, _blocking_operations, clear
 from shardkv.load.workload import DELETE_RANGE, SHAPES, WORKLOADS, OperationGenerator, Workload, parse_mix
 from shardkv.shardctrler import shardctrler_pb2 as pb

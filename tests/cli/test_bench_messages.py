@@ -5,8 +5,8 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.commands import bench
 from shardkv.cli.main import main
+from shardkv.cli.measure import bench
 from shardkv.load.idle_groups import explain_idle_groups
 from shardkv.load.results import Interval, RunResults
 from shardkv.load.workload import WORKLOADS, Workload

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.commands import bench
 from shardkv.cli.main import main
+from shardkv.cli.measure import bench
 from shardkv.client import PermissionDenied, Unavailable
 from shardkv.load import workers
 from shardkv.load.leftovers import Cleanup

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.cli.bench_view import IntervalLines
+from shardkv.cli.measure.bench_view import IntervalLines
 from shardkv.load import workers
 from shardkv.load.driver import FIRST_CALLERS, LoadPlan, Recorder, Schedule, clear, drive, drive_threads
 from shardkv.load.plot import draw

@@ -7,9 +7,9 @@ import json
 import click
 import pytest
 
-from shardkv.cli.commands.archive import archive
-from shardkv.cli.commands.node import node
-from shardkv.cli.commands.serve import controller, group
+from shardkv.cli.backups.archive import archive
+from shardkv.cli.run.node import node
+from shardkv.cli.run.serve import controller, group
 
 REQUIRED = {
     node: {"address": "a", "join": "a:1", "data": "d"},

@@ -62,11 +62,11 @@ def is_a_group(address, method, payload):
 @pytest.fixture
 def error_of(monkeypatch):
     """Run a command in virtual time against a scripted controller, and return its error message."""
-    monkeypatch.setattr("shardkv.cli.session.run_async", lambda work: run(work()))
+    monkeypatch.setattr("shardkv.cli.shared.session.run_async", lambda work: run(work()))
     monkeypatch.setenv("SHARDKV_CONTROLLERS", "c:1")
 
     def invoke(command, script):
-        monkeypatch.setattr("shardkv.cli.session.TcpDialer", lambda **options: Scripted(script))
+        monkeypatch.setattr("shardkv.cli.shared.session.TcpDialer", lambda **options: Scripted(script))
         result = CliRunner().invoke(main, [*command.split(), "--timeout", "2", "-o", "json"])
         error = json.loads(result.stdout)["error"]
         assert (result.exit_code, error["kind"]) == (3, "ControllerUnavailable"), result.output

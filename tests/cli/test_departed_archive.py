@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.archiving import ArchiveRunner
+from shardkv.admin.backups.archiving import ArchiveRunner
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.source import wall_clocks
 from shardkv.observe.collecting.backup_times import inherit_from_peers, report_backup

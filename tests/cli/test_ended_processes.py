@@ -153,6 +153,6 @@ def test_a_command_without_memory_says_what_needs_less(monkeypatch: pytest.Monke
     def scan(*_: object, **__: object) -> None:
         raise MemoryError
 
-    monkeypatch.setattr("shardkv.cli.commands.data.open_clerk", scan)
+    monkeypatch.setattr("shardkv.cli.data.keys.open_clerk", scan)
     result = CliRunner().invoke(main, ["scan"])
     assert result.exit_code == 1 and "out of memory: give this command more" in result.stderr

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin.local_lifecycle import Lifecycle
+from shardkv.admin.local.local_lifecycle import Lifecycle
 from shardkv.cli.main import main
 from shardkv.local.cluster import Cluster
 from shardkv.local.ports import free_port_base

@@ -40,7 +40,7 @@ def test_a_duration_that_is_too_short_without_a_unit_gets_a_hint():
     ],
 )
 def test_shardkv_up_is_suggested_only_for_a_cluster_on_this_machine(monkeypatch, error, controllers, is_local):
-    monkeypatch.setattr("shardkv.cli.commands.data.open_clerk", mock.Mock(side_effect=error("no reply")))
+    monkeypatch.setattr("shardkv.cli.data.keys.open_clerk", mock.Mock(side_effect=error("no reply")))
     monkeypatch.setenv("SHARDKV_CONTROLLERS", controllers)
     status, text = error_of("get k")
     assert status == 3 and ("shardkv up" in text) == is_local

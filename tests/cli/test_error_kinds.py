@@ -102,7 +102,7 @@ def test_a_command_prints_a_listed_kind_and_status(monkeypatch, error):
         raise error
 
     monkeypatch.delenv("SHARDKV_TRACEBACK", raising=False)
-    monkeypatch.setattr("shardkv.cli.commands.history.with_session", fail)
+    monkeypatch.setattr("shardkv.cli.data.history.with_session", fail)
     result = CliRunner().invoke(main, ["admin", "retain", "-o", "json"])
     printed = json.loads(result.stdout)["error"]
     assert printed["status"] == result.exit_code and result.exit_code in ERROR_KINDS[printed["kind"]][0]

@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 import pytest
 
-from shardkv.admin import load_dump
+from shardkv.admin.data import load_dump
+from shardkv.admin.data.load_dump import BatchLoader, Importer, LoadInput
 from shardkv.admin.errors import Failed
-from shardkv.admin.load_dump import BatchLoader, Importer, LoadInput
-from shardkv.cli.progress import counting_keys
+from shardkv.cli.shared.progress import counting_keys
 from shardkv.client import PermissionDenied, ShardClerk, Unavailable
 from shardkv.client.core.runtime.waiting import LoopCall, Wakeup
 from shardkv.interchange import spool

@@ -7,10 +7,10 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
-from shardkv.cli import output
-from shardkv.cli.commands.top import Screen
-from shardkv.cli.layout import lay_out_table, wrap_advice
-from shardkv.cli.status_table import _size_cell
+from shardkv.cli.operate.status_table import _size_cell
+from shardkv.cli.operate.top import Screen
+from shardkv.cli.shared import output
+from shardkv.cli.shared.layout import lay_out_table, wrap_advice
 from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.wire.status import ReplicaStatus, ShardStatus
 from tests.sim.world import in_world

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from shardkv.cli.options import run_async
+from shardkv.cli.shared.options import run_async
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 

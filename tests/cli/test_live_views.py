@@ -14,7 +14,7 @@ import pytest
 from rich.console import Console
 
 from bench.live import SHARDKV
-from shardkv.cli.bench_view import live_table
+from shardkv.cli.measure.bench_view import live_table
 from shardkv.load.plot import draw, throughput
 from shardkv.load.results import Interval, RunResults
 

@@ -17,8 +17,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.admin import load_dump
-from shardkv.cli.progress import counting_keys
+from shardkv.admin.data import load_dump
+from shardkv.cli.shared.progress import counting_keys
 from shardkv.client import Busy, DeadlineExceeded, Entry, OutOfSpace, ShardClerk
 from shardkv.interchange.files import read_records
 from shardkv.interchange.records import Report

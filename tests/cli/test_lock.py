@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from shardkv import ShardClerk
-from shardkv.cli import supervisor
+from shardkv.cli.data import lock_supervisor
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.util.platform import process_table
 
@@ -258,8 +258,8 @@ def test_the_lock_outlasts_a_command_of_another_user(
     def deny(pid: int, number: int) -> None:
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr(supervisor, "adopt_orphans", lambda: False)
-    tree = supervisor.ProcessTree()
+    monkeypatch.setattr(lock_supervisor, "adopt_orphans", lambda: False)
+    tree = lock_supervisor.ProcessTree()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child, monkeypatch.context() as patch:
         patch.setattr(os, "kill", deny)
         tree.terminate()

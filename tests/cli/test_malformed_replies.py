@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from shardkv.admin import leader_transfer, membership
+from shardkv.admin.data.undecided import query_undecided
 from shardkv.admin.errors import UNREACHABLE, Failed
-from shardkv.admin.undecided import query_undecided
+from shardkv.admin.members import leader_transfer, membership
 from shardkv.observe.collecting.backup_times import forget_archiver
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.wire.calls import ok_reply

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.admin.errors import Failed
-from shardkv.admin.membership import Members, with_added, with_promoted, with_removed, with_replaced
+from shardkv.admin.members.membership import Members, with_added, with_promoted, with_removed, with_replaced
 
 CURRENT = Members({"1": "a:1", "2": "b:1"}, {"3": "c:1"})
 

@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin import move_cost
-from shardkv.admin._superseded import SupersededMoves
-from shardkv.admin.map_wait import MapWait
-from shardkv.cli.commands import change_map
+from shardkv.admin.shard_map import move_cost
+from shardkv.admin.shard_map.map_wait import MapWait
+from shardkv.admin.shard_map.superseded import SupersededMoves
+from shardkv.cli.shard_map import change_map
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.migrations import MoveProgress
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli import options
 from shardkv.cli.main import main
+from shardkv.cli.shared import options
 from shardkv.local.cluster import Cluster
 from shardkv.local.ports import free_port_base
 from shardkv.local.processes import Process
@@ -187,7 +187,7 @@ def test_the_local_secret_is_only_for_the_local_cluster(tmp_path, monkeypatch, g
         logins.append(login)
         sys.exit(0)
 
-    monkeypatch.setattr("shardkv.cli.commands.users.verifier_of", record)
+    monkeypatch.setattr("shardkv.cli.access.users.verifier_of", record)
     if is_exported:
         monkeypatch.setenv("SHARDKV_CONTROLLERS", given)
     named = [] if is_exported else ["--controllers", given]

@@ -11,11 +11,11 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.commands.backup import put_back_command as put_back
-from shardkv.cli.key_ranges import parse_range
+from shardkv.cli.backups.backup import put_back_command as put_back
 from shardkv.cli.main import main
-from shardkv.cli.map_rebuild import put_back_command
-from shardkv.cli.output import format_bytes
+from shardkv.cli.shard_map.rebuild_preview import put_back_command
+from shardkv.cli.shared.key_ranges import parse_range
+from shardkv.cli.shared.output import format_bytes
 from shardkv.testing import SHARDKV
 from shardkv.wire.util.key_text import escape_key, unescape_key
 from tests.cli.commands import run

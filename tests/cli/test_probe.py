@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.cli import probe
+from shardkv.cli.operate import probe
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.util import ready_probe
 

@@ -7,9 +7,9 @@ import threading
 import pytest
 
 from shardkv.admin.errors import Failed
-from shardkv.cli import progress
-from shardkv.cli.backup_options import counting_bytes
-from shardkv.cli.progress import Progress, counting_keys
+from shardkv.cli.backups.backup_options import counting_bytes
+from shardkv.cli.shared import progress
+from shardkv.cli.shared.progress import Progress, counting_keys
 from tests.helpers.waiting import until
 
 

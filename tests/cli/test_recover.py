@@ -11,9 +11,9 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin import ownership, recovery
-from shardkv.admin.ownership import as_owner_of
-from shardkv.admin.stored_members import READ_ATTEMPTS, UnlockedDirectory, read_stored_log
+from shardkv.admin.members import file_owner, recovery
+from shardkv.admin.members.file_owner import as_owner_of
+from shardkv.admin.members.stored_members import READ_ATTEMPTS, UnlockedDirectory, read_stored_log
 from shardkv.cli.main import main
 from shardkv.process.directory.identity import Identity, claim_directory, read_identity
 from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
@@ -275,7 +275,7 @@ def test_without_a_node_only_a_controller_is_told_to_rebuild_the_map(replica, tm
 )
 def test_only_root_acts_as_another_owner(user, owner, switches):
     directory = mock.Mock(**{"stat.return_value.st_uid": owner})
-    with mock.patch.object(ownership, "os") as system:
+    with mock.patch.object(file_owner, "os") as system:
         system.geteuid.return_value = user
         with as_owner_of(directory):
             pass

@@ -118,7 +118,7 @@ async def test_a_dead_group_fails_the_waits_that_concern_it(world):
         assert_refused(await console.type("admin", *command, *SHORT_WAIT), 3, "not every shard serves")
 
 
-@mock.patch("shardkv.cli.progress.CHANGED_SECONDS", 0)  # This interval is on the real clock.
+@mock.patch("shardkv.cli.shared.progress.CHANGED_SECONDS", 0)  # This interval is on the real clock.
 @in_world(groups=(1, 2, 3), shards=3, replicas=3, controllers=1)
 async def test_a_wait_includes_a_running_move_whose_percentage_survives_a_new_leader(world):
     console, large, empty = Console(world), await shard_of(world, 1), await shard_of(world, 3)

@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin import spread
-from shardkv.admin.spread import midpoint
+from shardkv.admin.shard_map import spread
+from shardkv.admin.shard_map.spread import midpoint
 from shardkv.client import Unavailable
 from tests.helpers.refusals import assert_refused
 from tests.sim.workloads.console import Console

@@ -146,7 +146,13 @@ def test_a_probe_imports_neither_grpc_nor_what_a_command_needs() -> None:
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert run.returncode == 3 and "127.0.0.1:1 does not answer" in run.stderr
     loaded = set(run.stdout.split())
-    assert "shardkv.cli.probe" in loaded and not loaded & {*HEAVY, "click", "google.protobuf", "asyncio", "ssl"}
+    assert "shardkv.cli.operate.probe" in loaded and not loaded & {
+        *HEAVY,
+        "click",
+        "google.protobuf",
+        "asyncio",
+        "ssl",
+    }
 
 
 def test_the_server_is_imported_by_the_command_that_serves() -> None:

@@ -21,7 +21,7 @@ from click.testing import Result
 from shardkv.access.accounts import AccountsFollower
 from shardkv.access.authorizer import AccessControl
 from shardkv.admin.errors import UNREACHABLE, Failed
-from shardkv.admin.startup import check_needs_no_rebuild
+from shardkv.admin.local.startup import check_needs_no_rebuild
 from shardkv.backup.restoring import cluster_writer
 from shardkv.client import OutcomeUnknown
 from shardkv.observe.collecting.backup_times import BackupTimes, announce_periods

@@ -163,5 +163,5 @@ def frozen_group() -> Iterator[LiveCluster]:
 def test_the_group_never_replies(name: str, frozen_group: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHARDKV_SECRET_FILE", str(frozen_group.secret_file))
     # The worker of `bench` runs in this process, because a busy machine takes seconds to start an interpreter.
-    monkeypatch.setattr("shardkv.cli.commands.bench.run", lambda job, *_: workers._with_tasks(job, 0, Mock()))
+    monkeypatch.setattr("shardkv.cli.measure.bench.run", lambda job, *_: workers._with_tasks(job, 0, Mock()))
     check_ends_in_time(name, frozen_group.cluster().processes[0].address, must_fail=False)

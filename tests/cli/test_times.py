@@ -10,11 +10,11 @@ from random import Random
 import click
 import pytest
 
-from shardkv.cli.commands.backup import backup
-from shardkv.cli.commands.history import history
-from shardkv.cli.commands.restore import restore
-from shardkv.cli.commands.undo import undo
-from shardkv.cli.times import TimeOption
+from shardkv.cli.backups.backup import backup
+from shardkv.cli.backups.restore import restore
+from shardkv.cli.data.history import history
+from shardkv.cli.data.undo import undo
+from shardkv.cli.shared.times import TimeOption
 from shardkv.client.change_history.pager import to_wall_ms
 from shardkv.observe.exporting.log_output import TEXT_FORMAT, JsonFormatter, TextFormatter
 from shardkv.observe.symptoms.replica_problems import replica_notes
@@ -95,6 +95,6 @@ def test_no_source_file_formats_a_local_time():
         for path in (ROOT / package).rglob("*")
         if path.suffix in (".py", ".js") and local.search(path.read_text())
     ]
-    assert found == ["client/change_history/pager.py", "shardkv/cli/times.py"], (
+    assert found == ["client/change_history/pager.py", "shardkv/cli/shared/times.py"], (
         "only the warnings about a missing zone may"
     )

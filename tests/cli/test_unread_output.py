@@ -189,7 +189,7 @@ def test_up_ends_in_order_after_its_reader_has_exited(tmp_path):
 
 PROXY = """
 import logging
-from shardkv.cli.commands.serve import serve
+from shardkv.cli.run.serve import serve
 from shardkv.proxy import run
 run.run_proxy = lambda *arguments, **options: logging.getLogger("shardkv.resp").warning("a warning")
 serve.main(["redis", "--controllers", "127.0.0.1:1"], standalone_mode=False)

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from shardkv.admin import retrying
-from shardkv.cli import probe
+from shardkv.cli.operate import probe
 from shardkv.wire.util import polling
 from tests.node.command_line import elsewhere, files, run, succeed  # noqa: F401
 from tests.sim.nodes.node_world import with_nodes

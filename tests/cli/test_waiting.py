@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.admin.map_wait import MapWait
+from shardkv.admin.shard_map.map_wait import MapWait
 from shardkv.observe.collecting.overview import AwaitedShards
 from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
 from shardkv.shardctrler.shard_map import Config, Group, Shard

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.commands import transactions as cli_transactions
+from shardkv.cli.data import transactions as cli_transactions
 from shardkv.cli.main import main
 from shardkv.client import (
     AsyncShardClerk,

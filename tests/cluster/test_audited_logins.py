@@ -11,7 +11,7 @@ import uvloop
 
 from shardkv.access import request_logins
 from shardkv.access.authorizer import AccessControl
-from shardkv.admin.revocations import read_certificates
+from shardkv.admin.access.revocations import read_certificates
 from shardkv.process import certificates
 from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as ctl

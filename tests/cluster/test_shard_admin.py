@@ -22,7 +22,7 @@ from shardkv import (
     ShardAdmin,
     Unavailable,
 )
-from shardkv.admin._calls import with_argument_names
+from shardkv.admin.api.calls import with_argument_names
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc import attempts

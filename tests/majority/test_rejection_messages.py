@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 
 from shardkv.admin.errors import Failed
-from shardkv.admin.founding import POLL_SECONDS, retry_while_starting
+from shardkv.admin.members.founding import POLL_SECONDS, retry_while_starting
 from shardkv.admin.session import Session
-from shardkv.cli.commands.check import _explain_disagreement
+from shardkv.cli.operate.check import _explain_disagreement
 from shardkv.node.founding import CannotFound, NodeUnreachable
 from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
 from shardkv.process.cluster_wide.secret_renewal import UNREACHABLE_SECONDS, renew

@@ -12,7 +12,7 @@ from tests.cli.commands import forget
 def elsewhere(tmp_path, monkeypatch):
     """This applies to all tests of a module that imports it."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("shardkv.cli.commands.node.configure", lambda *_: None)
+    monkeypatch.setattr("shardkv.cli.run.node.configure", lambda *_: None)
 
 
 def run(line):

@@ -18,7 +18,7 @@ import pytest
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.cli import probe
+from shardkv.cli.operate import probe
 from shardkv.kv_pb2_grpc import KVStub
 from shardkv.local.ports import free_port_base
 from shardkv.node.grpc_port import GrpcPort

@@ -32,7 +32,7 @@ from tests.sim.world import in_world
 @pytest.fixture(autouse=True)
 def elsewhere(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("shardkv.cli.commands.node.configure", lambda *_: None)
+    monkeypatch.setattr("shardkv.cli.run.node.configure", lambda *_: None)
 
 
 def run(line):
@@ -135,7 +135,7 @@ def test_the_cache_follows_the_memory_of_a_slot(options, cgroup_mib, ulimit_mib,
     async def supervise(options, on_ready):
         started.append(options)
 
-    monkeypatch.setattr("shardkv.cli.commands.node.supervise", supervise)
+    monkeypatch.setattr("shardkv.cli.run.node.supervise", supervise)
     monkeypatch.setattr("shardkv.node.options.cgroup_limits", lambda: (math.inf, cgroup_mib * 2**20))
     monkeypatch.setattr(os, "sysconf", machine_of_16_gib.get)
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (ulimit_mib << 20 or resource.RLIM_INFINITY,) * 2)

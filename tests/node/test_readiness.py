@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.cli import probe
+from shardkv.cli.operate import probe
 from shardkv.kv_pb2_grpc import KVStub
 from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV

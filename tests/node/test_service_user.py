@@ -139,7 +139,7 @@ class Installation:
         monkeypatch.setattr(systemd, "_ensure_user", lambda home: pwd.getpwuid(os.getuid()))
         monkeypatch.setattr(systemd, "_run", mock.Mock())
         monkeypatch.setattr(systemd, "check_join", mock.AsyncMock())
-        monkeypatch.setattr("shardkv.cli.commands.archive.with_session", lambda work: None)
+        monkeypatch.setattr("shardkv.cli.backups.archive.with_session", lambda work: None)
         monkeypatch.setattr(systemd, "ETC", top)
         monkeypatch.setattr(systemd, "NODE", systemd.Service("node"))
         monkeypatch.setattr(sys, "executable", str(top / "home/python"))

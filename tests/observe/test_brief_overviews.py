@@ -8,7 +8,7 @@ import json
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from shardkv.cli.status_table import _shards_cell, _size_cell
+from shardkv.cli.operate.status_table import _shards_cell, _size_cell
 from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.observe.diagnosing.diagnosis import headline, notes, problems
 from shardkv.observe.diagnosing.verdict import health_json

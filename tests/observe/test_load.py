@@ -398,7 +398,7 @@ def test_a_load_ends_when_the_cluster_has_gone_and_reports_that_keys_are_left(
                     os.kill(process.pid, signal.SIGKILL)
                 keep_closed(process.address)
 
-        monkeypatch.setattr("shardkv.cli.commands.bench.LiveView.interval", kill)
+        monkeypatch.setattr("shardkv.cli.measure.bench.LiveView.interval", kill)
         where = ("--controllers", ",".join(cluster.controllers), "--timeout", "0.5")
         result = CliRunner().invoke(main, ["bench", *where, "--ops", "1000000000", "--processes", "2"])
     assert result.exit_code == 3 and "no operation has succeeded for" in result.stderr, result.output

@@ -18,7 +18,7 @@ logging.getLogger("shardkv").warning("second")
 """
 PROXY = """
 import os, sys
-from shardkv.cli.commands.serve import serve
+from shardkv.cli.run.serve import serve
 from shardkv.proxy import run
 from tests.helpers.waiting import until
 run.run_proxy = lambda *arguments, **options: None

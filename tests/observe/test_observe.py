@@ -26,7 +26,7 @@ from rich.console import Console
 from bench.live import SHARDKV, LiveCluster, free_port_base, in_background
 from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv.cli.commands.top import Screen
+from shardkv.cli.operate.top import Screen
 from shardkv.client import ShardClerk
 from shardkv.observe.collecting.group_load import Load, LoadTracker
 from shardkv.observe.collecting.overview import Overview, wait_until_served

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin import startup
 from shardkv.admin.errors import Failed
+from shardkv.admin.local import startup
 from shardkv.observe.collecting.overview import format_role
 from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.observe.exporting.metrics import replica_metrics

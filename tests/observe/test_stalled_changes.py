@@ -4,8 +4,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.progress import Progress
-from shardkv.cli.waiting import show_waiting
+from shardkv.cli.shared.progress import Progress
+from shardkv.cli.shared.waiting import show_waiting
 from shardkv.observe.diagnosing.availability import count_available, unavailable_shards
 from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
 from shardkv.observe.diagnosing.ownership import ownership_problems
@@ -149,6 +149,6 @@ def test_a_shard_that_its_old_group_still_serves_is_not_called_unserved(capsys):
 def test_a_countdown_alone_does_not_repeat_a_progress_line_early(text, lines, capsys):
     progress = Progress("json")
     for now in range(0, 12, 2):
-        with mock.patch("shardkv.cli.progress.time.monotonic", return_value=now):
+        with mock.patch("shardkv.cli.shared.progress.time.monotonic", return_value=now):
             progress.show(text.format(1800 - now))
     assert len(capsys.readouterr().err.splitlines()) == lines

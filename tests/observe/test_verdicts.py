@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from rich.console import Console
 
-from shardkv.cli.commands.top import Screen
+from shardkv.cli.operate.top import Screen
 from shardkv.node.supervisor import _NodeAccess
 from shardkv.observe.collecting import node_reports, outage
 from shardkv.observe.collecting.overview import Overview

@@ -19,7 +19,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.cli import keyboard
+from shardkv.cli.operate import keyboard
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util import platform
 

@@ -8,7 +8,7 @@ from math import inf
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.commands import serve
+from shardkv.cli.run import serve
 from shardkv.raft import transport
 from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.bulk import MIN_BULK_BYTES, BulkTraffic

@@ -17,7 +17,7 @@ from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION, AccountsFo
 from shardkv.access.audit import AuditLog
 from shardkv.access.authorizer import AccessControl
 from shardkv.access.unary import login_in
-from shardkv.admin.tokens import new_token
+from shardkv.admin.access.tokens import new_token
 from shardkv.client import Login
 from shardkv.process.serving.user_sources import _confirm_membership
 from shardkv.raft.integrity.checked_file import pack_file

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.cli.commands import data
-from shardkv.cli.commands import data as cli_ranges
+from shardkv.cli.data import keys as cli_ranges
+from shardkv.cli.data import keys as data
 from shardkv.cli.main import main
 from shardkv.client import (
     AsyncShardClerk,

@@ -8,8 +8,8 @@ import json
 import pytest
 
 from shardkv import ChangesLost
+from shardkv.admin.local.startup import reasons_to_keep
 from shardkv.admin.session import Session
-from shardkv.admin.startup import reasons_to_keep
 from shardkv.shardctrler.nodes.options import OPTIONS as NODE_OPTIONS
 from tests.server.retained_changes import listed, passed_time, restart_without_buffers, retain, synced_token
 from tests.sim.nodes.node_world import with_nodes

@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.levels import raise_levels
-from shardkv.admin.retention import describe_change_logs
+from shardkv.admin.data.retention import describe_change_logs
+from shardkv.admin.members.levels import raise_levels
 from shardkv.admin.session import Session
 from shardkv.client.watches.manager import OPTIONS
 from shardkv.server.migration.tasks import LeaderTasks

@@ -10,7 +10,7 @@ import asyncio
 import pytest
 
 from shardkv.admin.errors import Failed
-from shardkv.admin.startup import check_needs_no_rebuild
+from shardkv.admin.local.startup import check_needs_no_rebuild
 from shardkv.observe.diagnosing.ownership import orphaned_pulls
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.shardctrler.server import ControllerServer

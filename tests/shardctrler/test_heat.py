@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.commands.heat import downsample
+from shardkv.cli.shard_map.heat import downsample
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.heat import (
     MAX_COLUMNS,

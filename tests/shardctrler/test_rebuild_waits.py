@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.map_rebuild import READY_SECONDS
+from shardkv.cli.shard_map.rebuild_preview import READY_SECONDS
 from shardkv.shardctrler.client import ControllerClient
 from tests.cluster.sharded_data import all_there, fill, shards_of
 from tests.sim.faults.disasters import Operator, Survivor

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from shardkv.access.accounts import AccountsFollower
-from shardkv.admin.revocations import read_directory, read_given, select
+from shardkv.admin.access.revocations import read_directory, read_given, select
 from shardkv.process.certificates import Authority
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.cluster_wide.revocation_checks import check_revocation

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.admin.access.revocations import read_directory, read_given, restore_revocations, select
 from shardkv.admin.errors import Failed
-from shardkv.admin.revocations import read_directory, read_given, restore_revocations, select
 from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import MAX_REVOCATION_BYTES, MAX_REVOCATIONS, Accounts

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from shardkv.admin.access.issuers import Issuers
+from shardkv.admin.access.revocations import Revoker, read_given
 from shardkv.admin.errors import Failed
-from shardkv.admin.issuers import Issuers
-from shardkv.admin.revocations import Revoker, read_given
 from shardkv.process.cluster_wide.revocation_checks import check_admin_remains
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts

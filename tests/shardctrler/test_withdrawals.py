@@ -11,12 +11,12 @@ from unittest import mock
 import pytest
 
 from shardkv.access.callers import user_of
-from shardkv.admin.restore_settings import (
+from shardkv.admin.access.revocations import read_given, remember_revocations
+from shardkv.admin.backups.restore_settings import (
     enables_access_control,
     renew_restored_secret,
     with_recorded_revocations,
 )
-from shardkv.admin.revocations import read_given, remember_revocations
 from shardkv.process.certificates import Authority
 from shardkv.process.cluster_wide import lingering_access
 from shardkv.process.cluster_wide.lingering_access import RETRY_SECONDS, LingeringAccess
@@ -335,7 +335,7 @@ async def test_a_decommission_warns_if_no_directory_records_its_revocation(world
     certify(world.nodes, 1, 2, 3, 4)
     await world.rest()
     tls = SimpleNamespace(ca=Path("/nonexistent/ca.pem"))
-    with Cluster(world, has_secret=False), mock.patch("shardkv.cli.commands.nodes.find_tls", return_value=tls):
+    with Cluster(world, has_secret=False), mock.patch("shardkv.cli.operate.nodes.find_tls", return_value=tls):
         result = await Console(world).type("admin", "node", "decommission", world.nodes[3].address, "--wait")
     assert "its certificate is revoked" in result.stdout and "a new node accepts" in result.stderr
 

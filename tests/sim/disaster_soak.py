@@ -395,7 +395,7 @@ def run_seed(seed: int) -> Counter[str]:
         # An operator who gives up data at once meets more unfinished work than one who waits for the advice.
         mock.patch("shardkv.wire.status.START_SECONDS", 0.0),
         mock.patch("shardkv.shardctrler.server.START_SECONDS", 0.0),
-        mock.patch("shardkv.cli.commands.backup.open_given_store", return_value=scenario.store),
+        mock.patch("shardkv.cli.backups.backup.open_given_store", return_value=scenario.store),
     ):
         return loop.run(scenario.run(), limit=LIMIT_SECONDS, seed=seed)
 

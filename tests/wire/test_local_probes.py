@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli import probe
+from shardkv.cli.operate import probe
 from shardkv.node.grpc_port import GrpcPort
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.rpc import acceptor

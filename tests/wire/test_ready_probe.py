@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli import probe
+from shardkv.cli.operate import probe
 from shardkv.local.ports import free_port_base
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.rpc.handshake import Authenticator

@@ -10,7 +10,7 @@ The *archiver* copies the groups' Raft logs to the same store, so that times aft
 the earlier backups, so a new one is due at once. So it is if the schedule finds a corrupt segment when it
 reads the archive back, which it does at least hourly.
 
-`admin/archive_job.py` creates the schedule, whose `run_once` and `wait` are called in turn.
+`backups/archive_job.py` creates the schedule, whose `run_once` and `wait` are called in turn.
 
 The schedule decides by what the store contains, so a restart or a second copy continues the same schedule. A
 restart verifies the current backup again. An older one that has failed its verification never counts towards

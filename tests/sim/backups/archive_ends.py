@@ -22,7 +22,7 @@ from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, choose_restore_point
-from shardkv.cli.restore_options import run_at_complete_time
+from shardkv.cli.backups.restore_options import run_at_complete_time
 from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.wire.kv import frames

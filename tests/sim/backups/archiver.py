@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
-from shardkv.admin.archiving import ArchiveRunner
+from shardkv.admin.backups.archiving import ArchiveRunner
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.source import CALL_TIMEOUT_SECONDS
 from shardkv.observe.collecting.backup_times import BackupTimes

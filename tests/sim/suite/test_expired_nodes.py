@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shardkv.admin.errors import Failed
-from shardkv.admin.membership import _check_quorum
+from shardkv.admin.members.membership import _check_quorum
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import ReplicaStatus
 from tests.cli.status_output import problem_lines, status

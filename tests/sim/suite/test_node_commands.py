@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.commands import nodes as node_commands
+from shardkv.cli.operate import nodes as node_commands
 from shardkv.node import agent
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable

@@ -15,8 +15,8 @@ from unittest import mock
 
 from click.testing import CliRunner, Result
 
-from shardkv.cli import session
 from shardkv.cli.main import main
+from shardkv.cli.shared import session
 from tests.sim.environment.network import SimDialer
 from tests.sim.world import World
 
@@ -43,7 +43,9 @@ class Console:
         command = Thread(target=lambda: handed.put(runner.invoke(main, arguments)), daemon=True)
         with (
             mock.patch.object(session, "run_async", run_on_world_loop),
-            mock.patch("shardkv.cli.restore_options.start_cleaner", nullcontext),  # It would be a real process.
+            mock.patch(
+                "shardkv.cli.backups.restore_options.start_cleaner", nullcontext
+            ),  # It would be a real process.
             mock.patch.object(session, "TcpDialer", return_value=SimDialer(self.world.network, "console:1")),
         ):
             command.start()

@@ -1,0 +1,1 @@
+"""Creates tokens, revokes certificates, and describes the processes that have not confirmed a change."""

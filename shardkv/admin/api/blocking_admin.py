@@ -1,0 +1,158 @@
+"""`ShardAdmin`: reads and changes the shard map, for blocking programs.
+GENERATED from `shardkv/admin/api/async_admin.py` by `scripts/unasync.py`: edit that file, not this one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Self
+
+from shardkv.admin.api.calls import ChangeCall, query_map, set_pinned, summarize_status
+from shardkv.admin.api.drivers import AdminDriver
+from shardkv.admin.api.results import ClusterStatus, MapChange, ShardMap
+from shardkv.client.core.requests import Key, to_bytes
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.wire.util.address import split_addresses
+
+
+class ShardAdmin(AdminDriver):
+    """Reads and changes the shard map, as `shardkv admin` does.
+
+    It takes the `controllers`, `tls` and `login` of a clerk. With access control, a change needs the role
+    `admin`. `timeout` limits each request of a call. Each call opens its own connections, so threads, event
+    loops and forked processes may share the object. Calls are not traced.
+
+    The changes have the options of their commands:
+
+    - `wait`: return only once the shards are served by their new groups. This implies `if_needed`.
+    - `wait_timeout`: the seconds that the wait may take. By default, it ends after 600 seconds without
+      progress.
+    - `if_needed`: succeed if the map has this change already.
+    - `dry_run`: change nothing, and return the plan, or raise the refusal that the change would get.
+
+    A call's retries never apply a change twice. MapChangeRefused, PermissionDenied and Unavailable mean that
+    the map is unchanged, and MapChangeUnfinished that it has changed. After OutcomeUnknown, or if the call is
+    interrupted, either may be true: repeat the call with `if_needed` or `wait`.
+    """
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Make later calls raise ClerkClosed. Calls in progress go on, and close their own connections."""
+        self._is_closed = True
+
+    def query(self) -> ShardMap:
+        """Return the current shard map. The read is linearizable."""
+        return self._run(query_map)
+
+    def status(self) -> ClusterStatus:
+        """Poll all replicas, and return the cluster's health. Raises Unavailable without the controllers."""
+        return self._run(summarize_status)
+
+    def join(
+        self,
+        gid: int,
+        addresses: str | Sequence[str],
+        *,
+        wait: bool = False,
+        wait_timeout: float | None = None,
+        if_needed: bool = False,
+        dry_run: bool = False,
+    ) -> MapChange:
+        """Add a group, and give it an even share of the shards. Start its replicas at `addresses` first.
+
+        If there are fewer shards than groups, the largest shards are split.
+        """
+        parsed = split_addresses(addresses if isinstance(addresses, str) else ",".join(addresses))
+        request = pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=gid, addresses=parsed)]))
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
+
+    def leave(
+        self,
+        *gids: int,
+        force: bool = False,
+        wait: bool = False,
+        wait_timeout: float | None = None,
+        if_needed: bool = False,
+        dry_run: bool = False,
+    ) -> MapChange:
+        """Remove groups, whose shards move to the others. Stop one only once it is in `status().can_stop`.
+
+        `wait` also waits for the snapshots, backups and archiver that still read from the groups.
+        `force` removes even the last group, one that is down, or one whose data does not fit elsewhere.
+        """
+        request = pb.AdminRequest(leave=pb.Leave(gids=gids, force=force))
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
+
+    def move(
+        self,
+        shard: int,
+        gid: int,
+        *,
+        wait: bool = False,
+        wait_timeout: float | None = None,
+        if_needed: bool = False,
+        dry_run: bool = False,
+    ) -> MapChange:
+        """Move a shard to a group, and pin it there."""
+        request = pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid))
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
+
+    def split(
+        self,
+        shard: int,
+        key: Key,
+        *,
+        force: bool = False,
+        wait: bool = False,
+        wait_timeout: float | None = None,
+        if_needed: bool = False,
+        dry_run: bool = False,
+    ) -> MapChange:
+        """Split a shard in two. The new shard begins at `key`.
+
+        A moving shard is split once it has arrived. Without `wait`, the call waits for that only within the
+        timeout, and is then refused. `force` splits it at once, and its keys are unavailable until it arrives.
+        """
+        request = pb.AdminRequest(split=pb.SplitShard(shard=shard, key=to_bytes(key), force=force))
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
+
+    def merge(
+        self,
+        shard: int,
+        right: int,
+        *,
+        force: bool = False,
+        wait: bool = False,
+        wait_timeout: float | None = None,
+        if_needed: bool = False,
+        dry_run: bool = False,
+    ) -> MapChange:
+        """Merge a shard with its right neighbour `right`, and pin it. Both must belong to the same group.
+
+        Moving shards and `force` are treated as in `split`.
+        """
+        if not right:  # The controllers would take any neighbour, so a repeated call would merge two.
+            raise ValueError(f"right must be the number of a shard, not {right!r}")
+        request = pb.AdminRequest(merge=pb.MergeShard(shard=shard, right=right, force=force))
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
+
+    def rebalance(
+        self, *, wait: bool = False, wait_timeout: float | None = None, dry_run: bool = False
+    ) -> MapChange:
+        """Give each group about the same number of shards, with as few moves as possible."""
+        request = pb.AdminRequest(rebalance=pb.Rebalance())
+        return self._run(ChangeCall(request, wait, wait_timeout, if_needed=False, dry_run=dry_run))
+
+    def pin(self, shard: int) -> None:
+        """Protect a shard from automatic splits, merges and moves."""
+        self._run(partial(set_pinned, shard, True))
+
+    def unpin(self, shard: int) -> None:
+        """Allow automatic changes of a shard again."""
+        self._run(partial(set_pinned, shard, False))

@@ -1,0 +1,159 @@
+"""The calls of `ShardAdmin`. They take the steps of the commands, but return results instead of printing."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+
+from shardkv.admin.api.results import (
+    ClusterStatus,
+    MapChange,
+    MapChangeUnfinished,
+    ShardInfo,
+    ShardMap,
+    ShardMove,
+)
+from shardkv.admin.errors import UNREACHABLE, Failed
+from shardkv.admin.session import Session
+from shardkv.admin.shard_map.map_changes import spread_after, submit_when_arrived
+from shardkv.admin.shard_map.map_wait import (
+    WAIT_SECONDS,
+    MapWait,
+    WaitOutcome,
+    awaited_shards,
+    concerned_shards,
+)
+from shardkv.admin.shard_map.preview import Preview
+from shardkv.admin.shard_map.superseded import SupersededMoves
+from shardkv.admin.status import collect_status
+from shardkv.client.core.requests import check_seconds
+from shardkv.observe.collecting.overview import AwaitedShards, Overview
+from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.observe.diagnosing.verdict import health_json
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
+from shardkv.shardctrler.shard_map import Change, ShardId
+
+ARGUMENTS = {
+    "--wait": "wait=True",
+    "--force": "force=True",
+    "--timeout": "timeout",
+    "--controllers": "controllers",
+}
+
+
+async def _reach_controllers(session: Session, timeout: float) -> None:
+    """Learn the controllers' addresses and time. If they are down, this fails before any change is sent."""
+    await session.controller.changes(NO_CHANGES, 0.0, timeout)
+
+
+async def query_map(session: Session, timeout: float) -> ShardMap:
+    await _reach_controllers(session, timeout)
+    config = await session.controller.query(None, timeout)
+    shards = tuple(ShardInfo(shard.id, shard.start, shard.end, shard.gid) for shard in config.shards())
+    return ShardMap(config.num, shards, {gid: group.addresses for gid, group in config.groups.items()})
+
+
+async def summarize_status(session: Session, timeout: float) -> ClusterStatus:
+    overview, departed = await collect_status(session, timeout, may_be_brief=False)
+    found = problems(overview)
+    if overview.failure is not None:
+        raise Failed("\n! ".join([str(overview.failure), *found]), UNREACHABLE)
+    serving, shards = overview.served_counts()
+    return ClusterStatus(
+        health=health_json(overview, found)["verdict"],
+        problems=tuple(map(str, found)),
+        num=overview.config.num,
+        shards=shards,
+        serving=serving,
+        can_stop=tuple(group.gid for group in departed if group.can_stop),
+    )
+
+
+async def set_pinned(shard: ShardId, pinned: bool, session: Session, timeout: float) -> None:
+    await _reach_controllers(session, timeout)
+    await session.controller.admin(pb.AdminRequest(pin=pb.Pin(shard=shard, pinned=pinned)), timeout)
+
+
+def with_argument_names(text: str) -> str:
+    """Name our arguments in place of a command's options. A whole command in backticks keeps its own."""
+    return re.sub(r"`.*?`|(?<= )--[a-z-]+", lambda found: ARGUMENTS.get(found[0], found[0]), text)
+
+
+def _ignore(progress: object) -> None:
+    """A program gets no reports of progress."""
+
+
+@dataclass
+class ChangeCall:
+    """One change of the map, with the options of its command."""
+
+    request: pb.AdminRequest
+    wait: bool
+    wait_timeout: float | None
+    if_needed: bool
+    dry_run: bool
+
+    def __post_init__(self) -> None:
+        if self.wait_timeout is not None and not self.wait:
+            raise ValueError("wait_timeout has no effect without wait=True")
+        self._wait_seconds = WAIT_SECONDS if self.wait_timeout is None else check_seconds(self.wait_timeout)
+        self._warnings: list[str] = []
+
+    async def __call__(self, session: Session, timeout: float) -> MapChange:
+        request, warn, may_repeat = self.request, self._warnings.append, self.wait or self.if_needed
+        await _reach_controllers(session, timeout)
+        if self.dry_run:
+            preview = Preview(session, warn)
+            await preview.run(request, timeout, may_repeat, warn, _ignore)
+            sizes = {key: size.bytes for key, size in preview.move_sizes.items() if not size.is_partial}
+            return self._result(preview.before.num, False, preview.changes, sizes)
+        wait = partial(self._wait, session, timeout, _ignore) if self.wait else None
+        before, num = await submit_when_arrived(session, request, timeout, warn, may_repeat, wait)
+        # The errors of the remaining steps must not suggest that the call had no effect.
+        try:
+            return await self._finish(session, timeout, before, num)
+        except Failed as error:
+            raise MapChangeUnfinished(with_argument_names(str(error)), num) from None
+        except (AccessDenied, AdminRefused, BadQuery, ControllerUnavailable) as error:
+            raise MapChangeUnfinished(f"configuration {num} is made, but {error}", num) from None
+
+    async def _finish(self, session: Session, timeout: float, before: int, num: int) -> MapChange:
+        request, warn = self.request, self._warnings.append
+        seconds = self._wait_seconds if self.wait else None
+        num = await spread_after(session, request, num, timeout, seconds, _ignore, warn, warn)
+        changes = await session.changes_between(before, num, timeout)
+        if self.wait:
+            awaited = awaited_shards(changes, concerned_shards(request))
+            superseded = SupersededMoves(changes, num, request.leave.gids)
+            outcome = await self._wait(
+                session, timeout, lambda overview: superseded.update(overview, awaited.ids), awaited
+            )
+            outcome.check(num)
+            self._warnings += filter(None, [superseded.warning, outcome.warning])
+            self._warnings += (str(group) for group in outcome.departed if not group.can_stop)
+        return self._result(num, num != before, changes, {})
+
+    async def _wait(
+        self, session: Session, timeout: float, on_overview: Callable[[Overview], None], awaited: AwaitedShards
+    ) -> WaitOutcome:
+        wait = MapWait(session, awaited, timeout, self._wait_seconds, is_limited=self.wait_timeout is not None)
+        leaving = self.request.leave.gids
+        outcome = await wait.until_served(leaving, on_overview, _ignore)
+        return await wait.until_departed(leaving, _ignore) if outcome.is_served and leaving else outcome
+
+    def _result(
+        self, num: int, changed: bool, changes: Iterable[Change], sizes: dict[tuple[int, ShardId], int]
+    ) -> MapChange:
+        moves, new_shards = [], []
+        for change in changes:
+            if change.split is not None:
+                new_shards.append(change.split.new_shard)
+            for move in change.moves:
+                source, target = (group.gid if group else 0 for group in (move.source, move.target))
+                size = sizes.get((change.num, move.shard))
+                moves.append(ShardMove(move.shard, move.start, move.end, source, target, size))
+        warnings = tuple(with_argument_names(text).removeprefix("shardkv: ") for text in self._warnings)
+        return MapChange(num, changed, tuple(moves), tuple(new_shards), warnings)

@@ -1,0 +1,1 @@
+"""Operations on a cluster's data: imports and exports, retained changes and undecided transactions."""

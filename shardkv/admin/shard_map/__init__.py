@@ -1,0 +1,5 @@
+"""Reads and changes the shard map. The controllers' side is in `shardctrler/`.
+
+`map_changes.py` sends a change, `repetition.py` recognizes one that is made already, and `preview.py` finds out
+what one would do. `map_wait.py` waits for its effect.
+"""

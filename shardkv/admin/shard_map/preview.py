@@ -1,0 +1,145 @@
+"""Finds out what a change of the shard map would do, without changing anything.
+
+The controllers plan the request itself (`shardctrler/_draft.py`). If a group would get no shard, the splits
+are then chosen as by the real command (`spread.py`), on a copy of the map.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+
+from shardkv.admin.session import Session
+from shardkv.admin.shard_map.map_changes import gives_each_group_a_shard, submit_change
+from shardkv.admin.shard_map.spread import TOO_FEW_SHARDS, Show, SplitCandidate, split_largest
+from shardkv.observe.collecting.overview import POLL_INTERVAL_SECONDS
+from shardkv.shardctrler import planner
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.codec import change_from_pb
+from shardkv.shardctrler.even_shares import plan_by_load
+from shardkv.shardctrler.locating.whereabouts import poll_groups
+from shardkv.shardctrler.shard_map import Change, Config, Shard, ShardId
+from shardkv.wire.status import ShardStatus
+from shardkv.wire.util.polling import Polls
+
+
+@dataclass(frozen=True)
+class Size:
+    """The size of some keys and their values. If it `is_partial`, only a lower bound is known."""
+
+    bytes: int = 0
+    keys: int = 0
+    is_partial: bool = False
+
+    @staticmethod
+    def total(sizes: Iterable[Size]) -> Size:
+        parts = list(sizes)
+        is_partial = any(part.is_partial for part in parts)
+        return Size(sum(part.bytes for part in parts), sum(part.keys for part in parts), is_partial)
+
+    def halves(self, share_below: float) -> tuple[Size, Size]:
+        """The sizes below and above a split key, if all keys are equally large."""
+        lower_keys = round(self.keys * share_below)
+        lower_bytes = self.bytes * lower_keys // max(self.keys, 1)
+        lower = Size(lower_bytes, lower_keys, self.is_partial)
+        return lower, Size(self.bytes - lower_bytes, self.keys - lower_keys, self.is_partial)
+
+
+@dataclass
+class Preview:
+    """The changes that a command would make. `run` fills in the fields."""
+
+    session: Session
+    warn: Show
+    changes: list[Change] = field(default_factory=list)
+    # The map and the sizes of its shards, before and after the changes.
+    before: Config = field(default_factory=Config)
+    after: Config = field(default_factory=Config)
+    sizes_before: dict[ShardId, Size] = field(default_factory=dict)
+    sizes_after: dict[ShardId, Size] = field(default_factory=dict)
+    # The size of each move, by configuration and shard. A later split changes the size of that shard.
+    move_sizes: dict[tuple[int, ShardId], Size] = field(default_factory=dict)
+    _plan: pb.PreviewReply = field(default_factory=pb.PreviewReply)  # It stays empty without a request.
+
+    async def run(
+        self, request: pb.AdminRequest | None, timeout: float, may_repeat: bool, on_warning: Show, show: Show
+    ) -> None:
+        """Plan a request. It fails like the real command, whose warnings go to `on_warning`."""
+        await submit_change(self.session, request, timeout, on_warning, may_repeat, send=self._plan_request)
+        await self._complete(gives_each_group_a_shard(request), timeout, show)
+
+    async def _plan_request(self, request: pb.AdminRequest, timeout: float) -> tuple[int, str]:
+        """Take the place of `ControllerClient.change`, with the same result and errors."""
+        self._plan = plan = await self.session.controller.preview(request, timeout)
+        if plan.reply.refusal:
+            raise AdminRefused(plan.reply.refusal, plan.reply.message, plan.reply.num)
+        return plan.reply.num, plan.reply.message
+
+    async def _complete(self, may_split: bool, timeout: float, show: Show) -> None:
+        """Measure the shards, and add the splits and moves that give every group a shard if `may_split`."""
+        self.before = await self.session.controller.query(self._plan.base_num or None, timeout)
+        served = await self._served_shards(timeout, show)
+        for shard in self.before.shards():
+            if status := served.get(shard.id):
+                self.sizes_before[shard.id] = Size(status.bytes, status.keys, status.is_size_partial)
+            else:  # A shard without a holder has never had data.
+                self.sizes_before[shard.id] = Size(is_partial=bool(shard.holder))
+        self.after, self.sizes_after = self.before.copy(), self.sizes_before.copy()
+        for change in self._plan.changes:
+            self._apply(change_from_pb(change))
+        if may_split and len(self.after.by_id) < len(self.after.groups):
+            # In a map without groups, no shard is served before the join.
+            await self._spread(served if self.before.groups else self.before.by_id, timeout, show)
+
+    async def _served_shards(self, timeout: float, show: Show) -> dict[ShardId, ShardStatus]:
+        """The status of each shard that is served. The wait for their sizes is limited to half of `timeout`."""
+        spans = {shard.id: (shard.start, shard.end) for shard in self.before.shards()}
+        async for _ in Polls(timeout / 2, POLL_INTERVAL_SECONDS[0]):
+            overview = await self.session.overview(timeout)
+            served = {
+                shard: status
+                for _, shard, status in overview.all_shards()
+                if status.is_served and status.span in (None, spans.get(shard))
+            }
+            if not any(status.is_size_partial for status in served.values()):
+                return served
+            show("waiting for the sizes of the shards")
+        self.warn("the groups are still measuring their shards: for all sizes, give a longer --timeout")
+        return served
+
+    def _apply(self, change: Change, share_below: float = 0.5) -> None:
+        self.after.apply(change)
+        self.changes.append(change)
+        if split := change.split:
+            lower, upper = self.sizes_after[split.shard].halves(share_below)
+            self.sizes_after |= {split.shard: lower, split.new_shard: upper}
+        if merge := change.merge:
+            parts = [self.sizes_after[merge.shard], self.sizes_after.pop(merge.right)]
+            self.sizes_after[merge.shard] = Size.total(parts)
+        self.move_sizes |= {(change.num, move.shard): self.sizes_after[move.shard] for move in change.moves}
+
+    async def _spread(self, served: Collection[ShardId], timeout: float, show: Show) -> None:
+        """Add the splits and the rebalance of `spread_shards`, which splits only what the new owners serve."""
+
+        async def split(shard: Shard, key: bytes, share_below: float) -> Config:
+            split_count = len(self.after.by_id) - len(self.before.by_id)
+            new_shard = self._plan.next_shard + split_count
+            self._apply(planner.split(self.after, shard.id, key, new_shard), share_below)
+            return self.after
+
+        config, sizes = self.after, self.sizes_after
+        statuses = await poll_groups(self.session.dialer, config.groups.values())
+        running = {gid for gid, status in statuses.items() if status.is_leader}
+        candidates = [
+            SplitCandidate(shard, sizes[shard.id].bytes, sizes[shard.id].keys)
+            for shard in config.shards()
+            if shard.id in served and shard.gid in running
+        ]
+        has_groups = bool(self.before.groups)
+        await split_largest(self.session, config, candidates, split, timeout, show, can_read=has_groups)
+        loads = dict.fromkeys(config.by_id, 0.0) | dict(self._plan.loads)  # New shards have no load at first.
+        placement = plan_by_load(planner.holders(config), config.groups, loads) if self._plan.loads else None
+        self._apply(planner.rebalance(config, placement))
+        if len(config.by_id) < len(config.groups):
+            self.warn(TOO_FEW_SHARDS)

@@ -1,0 +1,1 @@
+"""The commands for certificates, users and quotas. Their rules are in `shardkv/admin/access/`."""

@@ -1,0 +1,1 @@
+"""The commands `bench` and `verify`. Their loads are in `shardkv/benchmark/` and `shardkv/verify/`."""

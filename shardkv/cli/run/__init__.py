@@ -1,0 +1,4 @@
+"""The commands that start processes.
+
+`up` starts a local cluster, `node` and `init` a cluster of nodes, and `serve` one process.
+"""

@@ -1,0 +1,5 @@
+"""The commands that read or change the shard map. Their rules are in `shardkv/admin/shard_map/`.
+
+`change_map.py` has join, leave, move, split, merge and rebalance, and `map_preview.py` prints their dry runs.
+`rebuild_map.py` and `rebuild_preview.py` are for a lost map.
+"""

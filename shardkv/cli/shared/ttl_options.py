@@ -1,0 +1,13 @@
+"""The time to live (TTL) of a key as a command-line argument."""
+
+from __future__ import annotations
+
+import click
+
+from shardkv.cli.shared.common import Duration
+from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
+
+TTL_SECONDS = Duration(MIN_TTL_MS / 1000, MAX_TTL_MS // 1000)
+ttl_option = click.option(
+    "--ttl", type=TTL_SECONDS, help="Time to live: seconds, or a duration such as 250ms, 5m, 12h or 7d."
+)
