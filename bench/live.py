@@ -12,8 +12,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from shardkv.benchmark.workload import DEFAULT_RUN_NAME
 from shardkv.client import ShardClerk, ShardKVError
-from shardkv.load.workload import DEFAULT_RUN_NAME
 from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV, ClusterFailed, ThrowawayCluster
 

@@ -34,8 +34,8 @@ from typing import Any
 from bench.command import chosen_scenarios
 from bench.cpu import cpu_seconds
 from bench.live import KEEP_KEYS, LiveCluster, free_port_base
+from shardkv.benchmark.workload import bench_key
 from shardkv.client import AsyncShardClerk, Change, ShardClerk
-from shardkv.load.workload import bench_key
 from shardkv.local.processes import Process
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.machine import STAMP

@@ -29,8 +29,8 @@ from queue import SimpleQueue
 from typing import NamedTuple
 
 from shardkv.raft.errors import CorruptState, DirectoryInUse
-from shardkv.raft.file_permissions import FILE_MODE, make_directory
 from shardkv.wire.util.error_kind import ErrorWithKind
+from shardkv.wire.util.file_permissions import FILE_MODE, make_directory
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, write_all
 from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_file
 from shardkv.wire.util.tasks import resolve

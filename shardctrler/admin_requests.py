@@ -11,11 +11,11 @@ from collections.abc import Callable
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler._draft import Draft
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.access.withdrawals import Withdrawals
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
 from shardkv.shardctrler.codec import encode_change
+from shardkv.shardctrler.draft import Draft
 from shardkv.shardctrler.features import DISABLED_USERS_LEVEL
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor

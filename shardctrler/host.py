@@ -8,7 +8,7 @@ from typing import Protocol
 
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler._draft import Draft
+from shardkv.shardctrler.draft import Draft
 from shardkv.wire.status import BackupStatus, ReplicaStatus, Throttling
 
 

@@ -1,4 +1,4 @@
-"""The client side of the ticket queues for locks (`shardkv/server/lock_queues.py`).
+"""The client side of the ticket queues for locks (`shardkv/server/contention/lock_queues.py`).
 
 Waiters send long polls to the leader of the lock's group, and follow leader changes and migrations.
 

@@ -14,8 +14,8 @@ The other files support them:
 
     store.py            the reads and transactions, on the event loop of the clerk's core
     workers.py          keeps one worker for each process and event loop
-    _shared_scans.py    lets the concurrent calls of a worker share a scan
-    _claim_line.py      lets the workers of a crowded queue take turns to claim jobs
+    shared_scans.py    lets the concurrent calls of a worker share a scan
+    claim_line.py      lets the workers of a crowded queue take turns to claim jobs
     turns.py            lets idle workers take turns to watch the queue
     inventory.py        counts or purges a whole queue
     options.py          the settings and the tuning values

@@ -11,7 +11,7 @@ due times, and the three keys of a job are adjacent.
 A queue ignores every key that does not have exactly this form. So queues cannot overlap, even if one's name
 begins with another's. The name needs no escaping, and a user's prefixes apply to it as they do to any key.
 
-Servers recognize claims and stamps by this form, to accept them on low disks (`server/writes/_low_space.py`).
+Servers recognize claims and stamps by this form, to accept them on low disks (`server/writes/low_space.py`).
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The Leader/Followers pattern for idle workers, which avoids a thundering herd: they take turns to watch.
 
 Idle workers wait in a *line*: the ticket queue of a lock that nobody ever acquires
-(`shardkv/server/lock_queues.py`). It lives in the memory of the group's leader, so it costs no writes. It is
-the first worker's turn to watch for jobs (`search.py`). It leaves when it has taken some, and the next one
-looks for more. So jobs go round the idle workers, and a burst wakes one after the other.
+(`shardkv/server/contention/lock_queues.py`). It lives in the memory of the group's leader, so it costs no
+writes. It is the first worker's turn to watch for jobs (`search.py`). It leaves when it has taken some, and the
+next one looks for more. So jobs go round the idle workers, and a burst wakes one after the other.
 
 A worker watches until it learns that another one is ahead of it. So a lone worker never waits for the line, and
 neither does one whose servers cannot serve the line.

@@ -6,8 +6,8 @@ it to a separate list, which no worker reads. `store.py` sends the requests, and
 values.
 
 1. Scan for the oldest free jobs (`search.py`). Pick one of the first few batches at random, so that workers
-   rarely want the same jobs. Concurrent calls share a scan, and divide its batch (`_shared_scans.py`).
-   If the workers are too many for that, they take turns (`_claim_line.py`).
+   rarely want the same jobs. Concurrent calls share a scan, and divide its batch (`shared_scans.py`).
+   If the workers are too many for that, they take turns (`claim_line.py`).
 2. Read the payloads and the stamps.
 3. Commit a transaction that expects both to be unchanged and the claims to be absent. It writes the claims, and
    new stamps that count one more attempt. Jobs without attempts left are not in it: each is buried just before,
@@ -35,12 +35,12 @@ from math import ceil
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.core.requests import quoted
 from shardkv.client.errors import ClerkClosed, ShardKVError
-from shardkv.client.queues._claim_line import ClaimLine, timeout_after_turn
-from shardkv.client.queues._shared_scans import SharedScans
+from shardkv.client.queues.claim_line import ClaimLine, timeout_after_turn
 from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim, delete_job
 from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH, QueueOptions
 from shardkv.client.queues.search import Search
+from shardkv.client.queues.shared_scans import SharedScans
 from shardkv.client.queues.store import ListedJob, Store, StoreTransaction, version_of
 from shardkv.wire.kv.versions import ABSENT
 from shardkv.wire.util import platform

@@ -9,7 +9,7 @@ Begin with `_async/transactions.py`. An interactive transaction passes these fil
     commit/turns.py     queues for its keys after a conflict, in the ranges of `covers.py`
     commit/pollers.py         lets only a few transactions of a clerk poll for one key
 
-`_scanned_ranges.py` keeps the buffer's ranges, and `commit/part_sizes.py` has the servers' limits for parts.
+`scanned_ranges.py` keeps the buffer's ranges, and `commit/part_sizes.py` has the servers' limits for parts.
 `idempotent.py` runs a transaction under its caller's identity, and `interruptions.py` handles the exceptions of
 signal handlers. `contention.py` has the local locks by which a clerk's callers take turns after a conflict.
 """

@@ -50,8 +50,8 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     error_for_status,
 )
-from shardkv.client.txn._scanned_ranges import ScannedRanges
 from shardkv.client.txn.blocks import Block, current_owner
+from shardkv.client.txn.scanned_ranges import ScannedRanges
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.effects import Effect, apply_write

@@ -17,11 +17,11 @@ from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER
 from shardkv.shardctrler.machine import ControllerMachine
-from shardkv.shardctrler.nodes._links import find_missing_link
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
 from shardkv.shardctrler.nodes.corrupt_logs import corruption_of, describe_corrupt_log
 from shardkv.shardctrler.nodes.executor import Executor, omitted_groups
 from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
+from shardkv.shardctrler.nodes.links import find_missing_link
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.names import choose_node, stopped_with
 from shardkv.shardctrler.nodes.options import CONTROLLERS

@@ -94,8 +94,8 @@ from shardkv.shardctrler.client import is_addresses_request
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.shardctrler.upgrades.hold import HOLD_SESSION, NO_SHARD
 from shardkv.wire.security.auth import Caller, Origin
-from shardkv.wire.util._streams import write_unbuffered
 from shardkv.wire.util.log_throttle import LogThrottle
+from shardkv.wire.util.streams import write_unbuffered
 from shardkv.wire.util.text import printable
 
 log = logging.getLogger(__name__)

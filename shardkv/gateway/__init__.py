@@ -22,6 +22,6 @@ The other services:
 
     controller.py        the service `Controller`, with the handlers of `controller_handlers.py`
     controller_proxy.py  forwards that service from a group's replica to the controllers
-    _issue_time.py       supplies the controllers' time to an admin request that has none
+    issue_time.py       supplies the controllers' time to an admin request that has none
     health.py            health checks and reflection
 """

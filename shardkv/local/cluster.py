@@ -29,9 +29,9 @@ from shardkv.local.processes import (
 from shardkv.local.search import ServeProcess, find_serve_processes
 from shardkv.process.child import STOP_SECONDS, exit_reason, portable_environment, serve_command, spawn
 from shardkv.process.file_names import IDENTITY
-from shardkv.raft.file_permissions import make_directory
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.file_permissions import make_directory
 
 
 class Cluster(Manifest):

@@ -18,7 +18,7 @@ from shardkv.local.errors import ClusterError
 from shardkv.local.ports import check_free, free_port_base
 from shardkv.local.processes import HTTP_PROXY, PROXIES, REDIS_PROXY, Process
 from shardkv.process.secret_file import MANIFEST, SECRET
-from shardkv.raft.file_permissions import make_directory, restrict_permissions
+from shardkv.wire.util.file_permissions import make_directory, restrict_permissions
 
 LISTEN_TIMEOUT_SECONDS = 10.0  # How long a new process gets to start listening, or to exit with an error.
 

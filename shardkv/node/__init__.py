@@ -14,7 +14,7 @@ Before a node starts:
     options.py          its ports, slots and caches
     checks.py           the checks that may reject a start; `addresses.py` judges the addresses
     data_directory.py   pins the node to the directory that it has locked
-    systemd.py          `--install`, with the checks of `tls_installation.py` and `_service_user.py`
+    systemd.py          `--install`, with the checks of `tls_installation.py` and `service_user.py`
 
 After `shardkv recover`, a machine that returns must stop its old replicas:
 

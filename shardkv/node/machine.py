@@ -32,11 +32,11 @@ from shardkv.process.directory.pauses import PAUSE_POLL_SECONDS, DirectoryLock, 
 from shardkv.process.exit_report import EXIT_REPORT_VARIABLE, ExitReason, ExitReportPipe
 from shardkv.process.file_names import IDENTITY, LOG_FILE
 from shardkv.raft.disk import RealDirectory, free_bytes
-from shardkv.raft.file_permissions import DIRECTORY_MODE, FILE_MODE
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.space import spare_bytes
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
+from shardkv.wire.util.file_permissions import DIRECTORY_MODE, FILE_MODE
 from shardkv.wire.util.files import sync_directory
 from shardkv.wire.util.platform import die_with_parent
 

@@ -42,7 +42,6 @@ from shardkv.process.directory.identity import CannotStart
 from shardkv.process.directory.pauses import DirectoryLock, is_pause_requested
 from shardkv.process.secret_file import SecretFile, read_secrets
 from shardkv.raft.disk import RealDirectory
-from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
@@ -65,6 +64,7 @@ from shardkv.wire.security.secret_rotation import SecretRotation, reject_rotatio
 from shardkv.wire.security.secrets import Secrets, Verifier
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.status import NodeReport, ReplicaStatus
+from shardkv.wire.util.file_permissions import restrict_permissions, warn_if_open
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural

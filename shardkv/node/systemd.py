@@ -15,17 +15,17 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from string import Template
 
-from shardkv.node._service_user import find_configured_user, find_denied_path, find_drop_ins, has_access_drop_in
 from shardkv.node.addresses import check_addresses
 from shardkv.node.checks import LoginRejected, check_directory, check_join, check_options, claim_ports
 from shardkv.node.options import SupervisorOptions
+from shardkv.node.service_user import find_configured_user, find_denied_path, find_drop_ins, has_access_drop_in
 from shardkv.node.supervisor import Supervisor
 from shardkv.node.tls_installation import TlsInstallation
 from shardkv.process.directory.identity import CannotStart
 from shardkv.raft.errors import DirectoryInUse
-from shardkv.raft.file_permissions import DIRECTORY_MODE
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.tls import Tls
+from shardkv.wire.util.file_permissions import DIRECTORY_MODE
 from shardkv.wire.util.files import replace_file, sync_directory
 
 USER = "shardkv"

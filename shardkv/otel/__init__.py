@@ -4,9 +4,9 @@
 
 The clerk knows nothing of this package, which replaces methods of the client's classes by wrappers:
 
-    _methods.py     says how each public method is traced, or why it is not
-    _wrappers.py    has the wrappers, which decide whether a call gets a span
-    _calls.py       fills in that span, and runs the hooks
+    methods.py     says how each public method is traced, or why it is not
+    wrappers.py    has the wrappers, which decide whether a call gets a span
+    calls.py       fills in that span, and runs the hooks
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError(message, name=error.name) from None
 
 import shardkv
-from shardkv.otel._calls import Tracing
-from shardkv.otel._methods import make_patches
+from shardkv.otel.calls import Tracing
+from shardkv.otel.methods import make_patches
 
 __all__ = ["ShardKVInstrumentor"]
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from shardkv.process.file_names import LOG_FILE
-from shardkv.raft.file_permissions import FILE_MODE
+from shardkv.wire.util.file_permissions import FILE_MODE
 
 # A node passes the founding id in this variable. An option would stop the replicas of a node whose package was
 # rolled back while it runs.

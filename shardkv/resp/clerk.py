@@ -36,11 +36,11 @@ from shardkv.client.snapshots.calls import NO_SNAPSHOT
 from shardkv.client.snapshots.handle import ranges_of_keys
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.proxy.clerk import LoginClerk
-from shardkv.resp._deadlines import SHORT_WAIT_SHARE, Deadline, Groups
-from shardkv.resp._key_queues import MAX_SHARED_KEYS, KeyQueues
 from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked
 from shardkv.resp.commands.keyspace import RangeWork
+from shardkv.resp.deadlines import SHORT_WAIT_SHARE, Deadline, Groups
 from shardkv.resp.dispatch import Work
+from shardkv.resp.key_queues import MAX_SHARED_KEYS, KeyQueues
 from shardkv.resp.read_budget import Read, ReadBatch, ReadBudget, ReadTooLarge, saw_one_instant
 from shardkv.resp.replies import CommandError, Reply
 from shardkv.resp.transaction import BufferedExecutor, Expected, Footprint, ProxyTransaction, footprint_of

@@ -12,7 +12,7 @@ The commands that a client has sent before a clean close still run. A client tha
 given up waiting, and probably sends them again, so they get no further attempt after a conflict. A reset right
 after sending counts as a clean close: `close` causes one if a reply or a TLS session ticket is unread.
 
-`_deadlines.py` says how long each command may take, and `stopping.py` how a planned stop ends a connection.
+`deadlines.py` says how long each command may take, and `stopping.py` how a planned stop ends a connection.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from shardkv.client.errors import (
     ShardKVError,
     Unavailable,
 )
-from shardkv.resp._deadlines import NO_GROUPS, Backlog, Deadline, Groups
 from shardkv.resp.clerk import ProxyClerk
+from shardkv.resp.deadlines import NO_GROUPS, Backlog, Deadline, Groups
 from shardkv.resp.dispatch import COMMANDS, Work, work_of
 from shardkv.resp.mixed_batch import MAX_COMMANDS, MIN_GAIN, MIN_UNITS, MixedBatches, Unit
 from shardkv.resp.parser import Command, Parser, ProtocolError, is_watch

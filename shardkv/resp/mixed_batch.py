@@ -16,9 +16,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from shardkv.client.errors import OutcomeUnknown, ShardKVError
-from shardkv.resp._deadlines import SHORT_WAIT_SHARE, Deadline
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.keyspace import RangeWork
+from shardkv.resp.deadlines import SHORT_WAIT_SHARE, Deadline
 from shardkv.resp.dispatch import COMMANDS, work_of
 from shardkv.resp.multi import MultiQueue, constant_reply
 from shardkv.resp.parser import Command

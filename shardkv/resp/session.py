@@ -10,20 +10,20 @@ from typing import Protocol
 
 from shardkv.client.errors import ShardKVError
 from shardkv.proxy.audit import CallerAudit
-from shardkv.resp._deadlines import Groups
-from shardkv.resp._watched_keys import WatchedKeys
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix, select
 from shardkv.resp.commands.expiration import current_time
 from shardkv.resp.commands.keyspace import RangeWork, count_keys
 from shardkv.resp.commands.scripts import is_loaded, load
 from shardkv.resp.commands.unsupported import wrong_argument_count
+from shardkv.resp.deadlines import Groups
 from shardkv.resp.dispatch import ANY_NUMBER, COMMANDS, WRITES, Work, work_of
 from shardkv.resp.info import REDIS_VERSION, Statistics, format_info
 from shardkv.resp.multi import STRING_OVERHEAD_BYTES, MultiQueue
 from shardkv.resp.parser import Command
 from shardkv.resp.replies import OK, PONG, SYNTAX_ERROR, CommandError, Reply, SimpleString, verbatim
 from shardkv.resp.transaction import footprint_of
+from shardkv.resp.watched_keys import WatchedKeys
 from shardkv.shardctrler.shard_map import NO_GROUP
 from shardkv.wire.kv.frames import parse_number
 from shardkv.wire.kv.transactions import MAX_KEYS

@@ -91,7 +91,7 @@ class ReadModifyWrite:
     run: Callable[[TransactionContext], Awaitable[Reply]]
     reads_ttls: bool = False  # Whether it needs the keys' TTLs as well as their values.
     overwrites: Sequence[bytes] = ()  # The other keys that it may write.
-    # Whether it may run in one transaction with the commands of other connections (`_key_queues.py`).
+    # Whether it may run in one transaction with the commands of other connections (`key_queues.py`).
     may_share_transaction: bool = True
     only_reads: Container[bytes] = ()  # Those of `keys` that it never writes. It joins no queue at these.
 

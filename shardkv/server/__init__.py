@@ -9,7 +9,7 @@ The calls of clients:
 
     writes/, reads/           the paths of a write frame and of a read frame
     throttle.py               slows the writers that cause more background work than gets done
-    watching.py               watches, with `_confirmations.py`; `history.py` serves pages of the change log
+    watching.py               watches, with `confirmations.py`; `history.py` serves pages of the change log
     snapshots/                read snapshots
     lock_queues.py            the queues of those who wait for a lock
 

@@ -24,8 +24,8 @@ from operator import attrgetter
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
-from shardkv.server._large_entries import count_that_fits
 from shardkv.server.cluster_time.service import ClusterTime
+from shardkv.server.large_entries import count_that_fits
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.state.change_log import MINUTE_MS

@@ -3,7 +3,7 @@
 A watcher polls with all ranges that it follows in this group. They are grouped into *segments*, each with a
 cursor: the position up to which the watcher has seen the changes. If there is nothing new, the call waits. Any
 replica can serve a poll, and needs no state for a watcher between two polls. A reply also confirms that the
-watcher is current, if the replica can prove that (`_confirmations.py`).
+watcher is current, if the replica can prove that (`confirmations.py`).
 
 While polls wait, the replica scans its new changes, once for all of them. It does so at once, but limits the
 polls that it scans and replies to per second, and lowers that limit if they have many ranges. Changes
@@ -30,8 +30,8 @@ from shardkv.raft.errors import Busy
 from shardkv.raft.monitoring.stall import STALL_SECONDS
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.replica import Replica
-from shardkv.server._confirmations import Confirmations, aligned_deadline, is_plain
-from shardkv.server._large_entries import count_that_fits
+from shardkv.server.confirmations import Confirmations, aligned_deadline, is_plain
+from shardkv.server.large_entries import count_that_fits
 from shardkv.server.reads.pages import scan_page
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import Gid

@@ -202,7 +202,7 @@ class ChangeBuffer:
 
         If `delivered` is not 0, the watcher has received only that many changes of the entry `after` itself.
         All returned changes have the same term as `upto`. The changes of one entry are never separated, so the
-        result may exceed `max_bytes`. `server/_large_entries.py` divides those that no message can hold.
+        result may exceed `max_bytes`. `server/large_entries.py` divides those that no message can hold.
         """
         if delivered:
             after -= 1

@@ -9,7 +9,7 @@ together with the applied index. Nothing is durable before a flush, because the 
     Writing         `deferred_writer.py` writes a batch only after the replies to its clients have been sent.
     Reading         `tables.py` has checked reads, `tombstones.py` keeps scans fast after many deletes, and
                     `prefetch.py` loads cold keys on other threads.
-    Disk space      `reclaim.py` compacts the ranges of deleted keys, and `_compaction_guard.py` pauses
+    Disk space      `reclaim.py` compacts the ranges of deleted keys, and `compaction_guard.py` pauses
                     the compactions that would not fit.
     Large shards    `sst.py` builds the tables in which they travel, `ingest.py` installs those, and
                     `small_tables.py` merges them if there are too many.

@@ -21,7 +21,7 @@ from shardkv.backup.history.archive import Watermark, watermark_name
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring import restore
-from shardkv.backup.restoring._cut_window import IncompleteCut
+from shardkv.backup.restoring.cut_window import IncompleteCut
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
 from shardkv.raft.sessions import SessionEntry

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.backup.restoring._layout import _cuts_by_size
-from shardkv.backup.restoring._slices import Slice
+from shardkv.backup.restoring.layout import _cuts_by_size
+from shardkv.backup.restoring.slices import Slice
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 
 HALF = BALANCER_OPTIONS.split_bytes // 2

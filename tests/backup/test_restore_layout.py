@@ -12,7 +12,7 @@ import pytest
 
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring import _layout, cluster_writer
+from shardkv.backup.restoring import cluster_writer, layout
 from shardkv.backup.restoring.cluster_writer import HAS_DATA, abort, list_all_locks
 from shardkv.backup.restoring.restore import Restore
 from shardkv.cli.backups.backup_options import open_given_store
@@ -348,7 +348,7 @@ def test_a_repetition_trusts_the_compressed_size_while_no_disk_is_low(monkeypatc
 
     async def scenario(world):
         await fail_in_the_default_map(world)
-        monkeypatch.delattr(_layout, "locked_cluster")
+        monkeypatch.delattr(layout, "locked_cluster")
         monkeypatch.setattr(cluster_writer.Installer, "install", mock.AsyncMock())
         before = await world.config()
         await restore(world, pairs=pairs)
@@ -376,7 +376,7 @@ def test_a_repetition_counts_the_interrupted_data_as_free_and_keeps_clients_out(
         await interrupt_at(world, 300_000)
         with pytest.raises(BeingRestored):
             await world.clerk(1.0).get(PAIRS[0][0])
-        monkeypatch.delattr(_layout, "locked_cluster")  # Its end would open the cluster for a moment.
+        monkeypatch.delattr(layout, "locked_cluster")  # Its end would open the cluster for a moment.
         await restore_all(world)
 
     run_in(separate_disks(2, 240_000), scenario)
@@ -449,7 +449,7 @@ def test_a_layout_that_is_interrupted_while_it_opens_the_shards_can_be_aborted()
 def test_a_write_between_the_layout_and_the_data_fails_the_restore_and_is_kept(monkeypatch):
     async def scenario(world):
         async def lay_out_and_write(*arguments):
-            await _layout.lay_out(*arguments)
+            await layout.lay_out(*arguments)
             await world.clerk().put(PAIRS[200][0], b"mine")
 
         monkeypatch.setattr("shardkv.backup.restoring.restore.lay_out", lay_out_and_write)

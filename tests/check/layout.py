@@ -39,8 +39,8 @@ LAYERS: dict[str, set[str]] = {
     "http": {"access", "gateway", "proxy"},
     "celery": set(),
     "otel": set(),
-    "load": set(),
-    "_verify": set(),
+    "benchmark": set(),
+    "verify": set(),
     "interchange": set(),
     "backup": {"storage", "state", "observe"},
     "admin": {"storage", "state", "server", "observe", "process", "local", "node", "interchange", "backup"},
@@ -56,8 +56,8 @@ LAYERS: dict[str, set[str]] = {
         "proxy",
         "resp",
         "http",
-        "load",
-        "_verify",
+        "benchmark",
+        "verify",
         "interchange",
         "backup",
         "admin",
@@ -97,8 +97,8 @@ CLIENTS = (
     "shardkv/admin/",
     "shardkv/celery/",
     "shardkv/cli/",
-    "shardkv/load/",
-    "shardkv/_verify/",
+    "shardkv/benchmark/",
+    "shardkv/verify/",
     "shardkv/backup/",
     "shardkv/gateway/",
     "shardkv/http/",
@@ -170,12 +170,12 @@ PURE = {
     "shardctrler/balance/liveness.py",
     "shardctrler/rejections.py",
     "shardctrler/shard_map.py",
-    "shardkv/_verify/judge.py",
-    "shardkv/_verify/placement.py",
+    "shardkv/verify/judge.py",
+    "shardkv/verify/placement.py",
     "shardkv/backup/history/entry_times.py",
-    "shardkv/load/results.py",
-    "shardkv/load/work.py",
-    "shardkv/load/workload.py",
+    "shardkv/benchmark/results.py",
+    "shardkv/benchmark/work.py",
+    "shardkv/benchmark/workload.py",
     "shardkv/resp/parser.py",
     "shardkv/resp/commands/unsupported.py",
     "shardkv/resp/replies.py",
@@ -255,7 +255,7 @@ ALLOWED_IMPORTERS = {
     "grpc_health": ("shardkv/gateway/health.py", "shardkv/cli/operate/health.py"),
     "grpc_reflection": ("shardkv/gateway/health.py",),
     "kombu": ("shardkv/celery/", "shardkv/kombu_plugin.py"),
-    "matplotlib": ("shardkv/load/plot.py",),
+    "matplotlib": ("shardkv/benchmark/plot.py",),
     "isal": ("shardkv/backup/stores/store.py",),
     "obstore": ("shardkv/backup/",),
     "opentelemetry": ("shardkv/otel/", "bench/tracing.py"),
@@ -280,7 +280,7 @@ ALLOWED_IMPORTERS = {
     "typing_extensions": ("client/",),  # Only type checkers import it.
     "uvloop": (
         "client/_sync/driver.py",
-        "shardkv/load/workers.py",
+        "shardkv/benchmark/workers.py",
         "shardkv/process/serving/run.py",
         "shardkv/proxy/run.py",
         "bench/",
@@ -299,7 +299,7 @@ MAY_NAME_CLASSES = (
     *("client/errors.py", "client/core/requests.py"),
     "shardkv/local/",
     "shardkv/otel/",  # A span names the class of its error.
-    *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),
+    *("shardkv/admin/", "shardkv/backup/", "shardkv/benchmark/", "shardkv/cli/", "shardkv/process/", "bench/"),
 )
 MAY_SLEEP = (
     "shardkv/testing/cluster.py",
@@ -308,7 +308,7 @@ MAY_SLEEP = (
     "client/_sync/transactions.py",
     "shardkv/celery/",
     "shardkv/cli/",
-    "shardkv/load/",
+    "shardkv/benchmark/",
     "shardkv/observe/exporting/log_output.py",  # It sleeps in a thread of its own.
     "shardkv/local/",
     "shardkv/process/",
@@ -603,7 +603,7 @@ def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
     # These declare which private names of a clerk others may use.
     if source.name in ("client/internal.py", "client/internal_driver.py"):
         return
-    if source.name == "shardkv/otel/_calls.py":  # It traces private methods, and the clerk must not know of it.
+    if source.name == "shardkv/otel/calls.py":  # It traces private methods, and the clerk must not know of it.
         return
     own = {node.id for node in source.nodes if isinstance(node, ast.Name)}
     own |= {

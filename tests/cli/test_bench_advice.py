@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 
 from shardkv.admin.errors import UNREACHABLE, explain_error
+from shardkv.benchmark import workers
+from shardkv.benchmark.results import RunResults
 from shardkv.client.errors import DeadlineExceeded, ShardKVError, Unavailable, with_reason
-from shardkv.load import workers
-from shardkv.load.results import RunResults
 from shardkv.wire.calls import Reason
 
 

@@ -11,9 +11,9 @@ import pytest
 
 from shardkv.admin.session import Session
 from shardkv.admin.shard_map.bench_boundaries import MAX_MIGRATED_KEYS, remove_boundaries
+from shardkv.benchmark.driver import _async_operations, _blocking_operations, clear
+from shardkv.benchmark.workload import DELETE_RANGE, SHAPES, WORKLOADS, OperationGenerator, Workload, parse_mix
 from shardkv.cli.measure.bench_view import LiveView
-from shardkv.load.driver import _async_operations, _blocking_operations, clear
-from shardkv.load.workload import DELETE_RANGE, SHAPES, WORKLOADS, OperationGenerator, Workload, parse_mix
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.split_keys import has_sequential_keys
 from shardkv.shardctrler.client import ControllerClient

@@ -5,11 +5,11 @@ import sys
 import pytest
 from click.testing import CliRunner
 
+from shardkv.benchmark.idle_groups import explain_idle_groups
+from shardkv.benchmark.results import Interval, RunResults
+from shardkv.benchmark.workload import WORKLOADS, Workload
 from shardkv.cli.main import main
 from shardkv.cli.measure import bench
-from shardkv.load.idle_groups import explain_idle_groups
-from shardkv.load.results import Interval, RunResults
-from shardkv.load.workload import WORKLOADS, Workload
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.helpers.refusals import assert_refused
 

@@ -7,13 +7,13 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
+from shardkv.benchmark import workers
+from shardkv.benchmark.leftovers import Cleanup
+from shardkv.benchmark.results import Interval, RunResults
+from shardkv.benchmark.workers import MAX_CALLERS
 from shardkv.cli.main import main
 from shardkv.cli.measure import bench
 from shardkv.client import PermissionDenied, Unavailable
-from shardkv.load import workers
-from shardkv.load.leftovers import Cleanup
-from shardkv.load.results import Interval, RunResults
-from shardkv.load.workers import MAX_CALLERS
 from shardkv.shardctrler.shard_map import Config
 
 

@@ -10,11 +10,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.load import _threads
-from shardkv.load._threads import MIN_STALL_SECONDS, STALL_FACTOR, CallerThreads
-from shardkv.load.driver import LoadPlan, Recorder, drive_threads
-from shardkv.load.results import Interval
-from shardkv.load.workload import WORKLOADS, OperationGenerator, Workload
+from shardkv.benchmark import threads as _threads
+from shardkv.benchmark.driver import LoadPlan, Recorder, drive_threads
+from shardkv.benchmark.results import Interval
+from shardkv.benchmark.threads import MIN_STALL_SECONDS, STALL_FACTOR, CallerThreads
+from shardkv.benchmark.workload import WORKLOADS, OperationGenerator, Workload
 
 
 @pytest.fixture(autouse=True)

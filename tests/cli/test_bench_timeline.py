@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.benchmark import workers
+from shardkv.benchmark.driver import FIRST_CALLERS, LoadPlan, Recorder, Schedule, clear, drive, drive_threads
+from shardkv.benchmark.plot import draw
+from shardkv.benchmark.results import Interval, RunResults, SeenConfig
+from shardkv.benchmark.workload import WORKLOADS, OperationGenerator, Workload, parse_mix
 from shardkv.cli.measure.bench_view import IntervalLines
-from shardkv.load import workers
-from shardkv.load.driver import FIRST_CALLERS, LoadPlan, Recorder, Schedule, clear, drive, drive_threads
-from shardkv.load.plot import draw
-from shardkv.load.results import Interval, RunResults, SeenConfig
-from shardkv.load.workload import WORKLOADS, OperationGenerator, Workload, parse_mix
 
 NOON = 12 * 3600.0  # The Unix time at which the runs of these tests begin.
 CONFIGS = [SeenConfig(0.0, 2), SeenConfig(NOON + 1.2, 3)]

@@ -14,9 +14,9 @@ import pytest
 from rich.console import Console
 
 from bench.live import SHARDKV
+from shardkv.benchmark.plot import draw, throughput
+from shardkv.benchmark.results import Interval, RunResults
 from shardkv.cli.measure.bench_view import live_table
-from shardkv.load.plot import draw, throughput
-from shardkv.load.results import Interval, RunResults
 
 
 def run_of(counts: list[int], seconds: float, latency: float = 0.002) -> RunResults:

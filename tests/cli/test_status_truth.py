@@ -7,7 +7,7 @@ import re
 import pytest
 
 from shardkv.admin.errors import REJECTED
-from shardkv.observe.diagnosing._last_resort import is_new_and_unneeded, may_give_up
+from shardkv.observe.diagnosing.last_resort import is_new_and_unneeded, may_give_up
 from shardkv.observe.symptoms.replica_problems import LATER_ADVICE, no_leader_problem, restart_advice
 from shardkv.wire.status import START_SECONDS, Members, ReplicaStatus
 from tests.cli.status_output import status

@@ -15,8 +15,8 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import LiveCluster
+from shardkv.benchmark import workers
 from shardkv.cli.main import main
-from shardkv.load import workers
 from tests.cli.commands import COMMANDS, forget
 
 TIMEOUT = "0.05"

@@ -16,7 +16,7 @@ from random import Random
 
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.server.lock_queues import LockQueues
+from shardkv.server.contention.lock_queues import LockQueues
 from shardkv.server.reads.reader import Reader
 from shardkv.server.watching import WatchService
 from shardkv.server.writes.admission import Admission

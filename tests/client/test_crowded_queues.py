@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.client import BadRequest, ClerkClosed, DeadlineExceeded
 from shardkv.client.coordination.lock_queue import Place
-from shardkv.client.queues import _claim_line, worker
+from shardkv.client.queues import claim_line, worker
 from shardkv.client.queues.options import MAX_TAKE, SEARCH
 from shardkv.client.queues.store import Store, StoreTransaction
 from tests.sim.loop import world_time
@@ -39,7 +39,7 @@ def test_a_job_costs_a_crowd_few_scanned_keys_and_conflicts_and_all_workers_get_
 
     monkeypatch.setattr(Store, "read_keys", count_keys)
     monkeypatch.setattr(StoreTransaction, "commit", count_conflicts)
-    for module in (worker, _claim_line):
+    for module in (worker, claim_line):
         monkeypatch.setattr(module, "MAX_TAKE", MAX_TAKE // 10)
 
     async def work(queue):
@@ -184,7 +184,7 @@ def test_the_wait_for_a_turn_counts_towards_the_timeout_if_the_group_is_silent(t
 
 @pytest.mark.parametrize(("waited", "left"), [(0, 10), (0.01, 9.5), (0.5, 9.5), (0.51, 9), (5, 5), (7, 5)])
 def test_calls_that_have_waited_about_equally_long_can_share_a_scan(waited, left):
-    assert _claim_line.timeout_after_turn(10, waited) == left
+    assert claim_line.timeout_after_turn(10, waited) == left
 
 
 @in_small_world

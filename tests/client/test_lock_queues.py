@@ -16,7 +16,7 @@ from shardkv.client import AsyncShardClerk, ClerkClosed, LockLost, LockTimeout
 from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.lock_queue import OPTIONS
 from shardkv.raft.errors import Busy
-from shardkv.server.lock_queues import LockQueueOptions, LockQueues
+from shardkv.server.contention.lock_queues import LockQueueOptions, LockQueues
 from shardkv.wire.kv import lock_queue
 from shardkv.wire.kv.frames import Limits, MalformedFrame
 from shardkv.wire.kv.lock_queue import NO_TICKET, Action, Outcome, QueueRequest, Ticket

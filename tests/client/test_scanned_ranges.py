@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from shardkv.client.txn._scanned_ranges import ScannedRanges
+from shardkv.client.txn.scanned_ranges import ScannedRanges
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv.frames import Status

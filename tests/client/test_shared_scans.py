@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv.client import Busy, ClerkClosed, DeadlineExceeded
-from shardkv.client.queues._shared_scans import SharedScans
+from shardkv.client.queues.shared_scans import SharedScans
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time

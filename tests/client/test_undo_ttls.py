@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from shardkv import UndoConflict
-from shardkv.server import _large_entries
+from shardkv.server import large_entries
 from tests.client.undoing import begin_with_equal_clocks, now, one_group, outcomes, retaining, stored
 from tests.server.feature_levels import request_level, supporting
 from tests.server.retained_transactions import move, three_groups
@@ -110,7 +110,7 @@ async def test_renewals_of_locks_and_expires_without_effect_have_no_row(world):
         assert log.size_bytes == size
 
 
-@mock.patch.object(_large_entries, "MAX_PIECE_BYTES", 110)
+@mock.patch.object(large_entries, "MAX_PIECE_BYTES", 110)
 @one_group
 async def test_pages_that_divide_an_entry_lose_no_change_of_a_ttl(world):
     clerk = await retaining(world, **dict.fromkeys("abcdef", "1"))

@@ -19,8 +19,8 @@ from bench.live import SHARDKV, LiveCluster, attempt
 from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.accounts import ACCOUNTS
+from shardkv.benchmark.workload import KINDS
 from shardkv.client import Login, PermissionDenied, ShardClerk, ShardKVError, Tls
-from shardkv.load.workload import KINDS
 from shardkv.process.secret_file import read_secrets
 from shardkv.shardctrler import controller_pb2_grpc as ctl_grpc
 from shardkv.shardctrler import shardctrler_pb2 as ctl

@@ -16,9 +16,9 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv.backup.retention.reserve import RESERVE_NAME
-from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
 from shardkv.wire.rpc import listener
 from shardkv.wire.rpc.listener import PrivateSocket
+from shardkv.wire.util.file_permissions import restrict_permissions, warn_if_open
 from tests.helpers.live_files import read_each, sizes
 
 pytestmark = pytest.mark.timeout(180)

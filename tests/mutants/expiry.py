@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.server.expiry.ticks import ExpiryTicker
 from shardkv.server.migration import source
-from shardkv.server.writes import _low_space
+from shardkv.server.writes import low_space
 from shardkv.shardctrler.upgrades import feature_levels
 from shardkv.state import commands, expiry
 from shardkv.state.expiry import Expiry
@@ -61,7 +61,7 @@ def a_tick_expires_a_key_that_a_transaction_holds(patch: pytest.MonkeyPatch) -> 
 
 
 def renewals_are_rejected_on_full_disks(patch: pytest.MonkeyPatch) -> None:
-    for module in (frames, _low_space):
+    for module in (frames, low_space):
         patch.setattr(module, "NO_GROWTH_KINDS", frames.NO_GROWTH_KINDS - {EXPIRE})
 
 

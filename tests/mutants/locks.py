@@ -9,8 +9,8 @@ import pytest
 
 from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.renewals import RenewalScheduler
-from shardkv.server import lock_queues
-from shardkv.server.lock_queues import LockQueues
+from shardkv.server.contention import lock_queues
+from shardkv.server.contention.lock_queues import LockQueues
 from shardkv.state.locks import Locks
 from shardkv.wire.kv.lock_queue import NO_TICKET
 from shardkv.wire.kv.ttl import TAKES_OVER

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.server.contention.reservations import Waiters
+from shardkv.server.contention.turn_guards import Guards
 from shardkv.server.throttle import Bucket, Hold, ThrottleReason, WriteThrottle
-from shardkv.server.writes.reservations import Waiters
-from shardkv.server.writes.turn_guards import Guards
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc import held_calls
 from shardkv.wire.rpc.handshake import Authenticator

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from shardkv.local.ports import free_port_base
-from shardkv.node import _service_user, systemd
+from shardkv.node import service_user, systemd
 from shardkv.process.directory.identity import CannotStart
 from tests.cli.commands import forget
 from tests.node.command_line import elsewhere, run  # noqa: F401
@@ -99,15 +99,15 @@ def test_an_existing_user_has_the_permissions_of_its_class(monkeypatch, relation
     user = SimpleNamespace(pw_name=systemd.USER, pw_uid=uid, pw_gid=STRANGER)
     path = mock.Mock(stat=lambda: SimpleNamespace(st_mode=mode, st_uid=1, st_gid=2))
     monkeypatch.setattr(os, "getgrouplist", lambda *_: [STRANGER, 2] if relation == "member" else [STRANGER])
-    monkeypatch.setattr(os, "listxattr", lambda _: [_service_user.ACL_ATTRIBUTE] * (relation == "in an ACL"))
-    assert _service_user._is_permitted(user, path, os.X_OK) == is_permitted
+    monkeypatch.setattr(os, "listxattr", lambda _: [service_user.ACL_ATTRIBUTE] * (relation == "in an ACL"))
+    assert service_user._is_permitted(user, path, os.X_OK) == is_permitted
 
 
 def test_the_permissions_are_those_of_the_services_user(top, monkeypatch):
     users = [SimpleNamespace(pw_name="owner", pw_uid=os.getuid(), pw_gid=os.getgid())]
     monkeypatch.setattr(pwd, "getpwall", lambda: users)
-    assert _service_user.find_denied_path("owner", top / "home/python", os.X_OK) is None
-    assert _service_user.find_denied_path("other", top / "home/python", os.X_OK) == top / "home"
+    assert service_user.find_denied_path("owner", top / "home/python", os.X_OK) is None
+    assert service_user.find_denied_path("other", top / "home/python", os.X_OK) == top / "home"
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ class Installation:
         monkeypatch.setattr(systemd, "NODE", systemd.Service("node"))
         monkeypatch.setattr(sys, "executable", str(top / "home/python"))
         self.unit, self.config = top / f"shardkv-{role}.service", top / f"{role}.toml"
-        shutil.copy(Path(_service_user.__file__).with_name(self.unit.name), top / "opt")
+        shutil.copy(Path(service_user.__file__).with_name(self.unit.name), top / "opt")
         ca, port = new_ca("root"), free_port_base(PORTS)
         files = write_files(top / "issued", [new_leaf(ca)], [ca], None).files()
         self.tls = " ".join(f"--tls-{name} {path}" for name, path in files.items())

@@ -25,12 +25,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bench.live import SHARDKV, LiveCluster
-from shardkv.cli.main import main
-from shardkv.load.driver import LoadPlan, Recorder, Schedule, clear, drive
-from shardkv.load.leftovers import key_pattern
-from shardkv.load.results import FRACTION_BITS, INTERVAL_SECONDS, Histogram, Interval, RunResults
-from shardkv.load.workers import Job, run
-from shardkv.load.workload import (
+from shardkv.benchmark.driver import LoadPlan, Recorder, Schedule, clear, drive
+from shardkv.benchmark.leftovers import key_pattern
+from shardkv.benchmark.results import FRACTION_BITS, INTERVAL_SECONDS, Histogram, Interval, RunResults
+from shardkv.benchmark.workers import Job, run
+from shardkv.benchmark.workload import (
     INSERT,
     KINDS,
     MAX_INSERT_OFFSET,
@@ -44,6 +43,7 @@ from shardkv.load.workload import (
     bench_key,
     parse_mix,
 )
+from shardkv.cli.main import main
 from tests.helpers.refusals import assert_refused
 from tests.helpers.waiting import until
 
@@ -373,7 +373,7 @@ def test_a_load_ends_when_the_cluster_has_gone_and_reports_that_keys_are_left(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Letting 50,000 operations fail one by one would take hours."""
-    monkeypatch.setattr("shardkv.load.workers.ELECTION_SECONDS", 0.5)
+    monkeypatch.setattr("shardkv.benchmark.workers.ELECTION_SECONDS", 0.5)
     kept: dict[str, socket.socket] = {}
 
     def keep_closed(address: str) -> None:

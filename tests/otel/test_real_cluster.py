@@ -13,7 +13,7 @@ import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from shardkv import AsyncShardClerk
-from shardkv.otel._methods import Traced, rows
+from shardkv.otel.methods import Traced, rows
 from tests.check.shell_blocks import shell_blocks
 from tests.cli.wheels import build_wheel, copy_source
 from tests.client.both_clerks import done

@@ -32,8 +32,8 @@ from shardkv import (
 )
 from shardkv.client._sync import driver
 from shardkv.otel import ShardKVInstrumentor
-from shardkv.otel._calls import Call
-from shardkv.otel._wrappers import _iterate_async
+from shardkv.otel.calls import Call
+from shardkv.otel.wrappers import _iterate_async
 from tests.client.both_clerks import both_clerks, done, run_with_async_clerk
 from tests.client.one_group import DONE, LOST, OneGroup
 from tests.helpers.clerk_methods import result_of

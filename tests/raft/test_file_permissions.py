@@ -1,4 +1,4 @@
-"""Tests which files `raft/file_permissions.py` makes private, which it leaves alone, and what it reports."""
+"""Tests which files `wire/util/file_permissions.py` makes private, which it leaves alone, and what it reports."""
 
 from __future__ import annotations
 
@@ -8,7 +8,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from shardkv.raft.file_permissions import make_directory, restrict_permissions, set_private_umask, warn_if_open
+from shardkv.wire.util.file_permissions import (
+    make_directory,
+    restrict_permissions,
+    set_private_umask,
+    warn_if_open,
+)
 
 
 @pytest.fixture

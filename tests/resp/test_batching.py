@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import OutcomeUnknown, Overloaded
-from shardkv.resp import _key_queues
+from shardkv.resp import key_queues
 from shardkv.resp.connection import BEHIND_UNKNOWN, MAX_BYTES_BEFORE_LOGIN
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands
@@ -46,7 +46,7 @@ async def test_a_command_with_too_many_keys_for_a_shared_transaction_runs_alone(
     for other_keys, is_shared in ("bc", True), ("bcd", False):
         commits.clear()
         wide = multi(ADD, *(["GETSET", key, 1] for key in other_keys))
-        with mock.patch.object(_key_queues, "MAX_KEYS", 3):
+        with mock.patch.object(key_queues, "MAX_KEYS", 3):
             replies = await asyncio.gather(*(proxy.connect().pipeline(each) for each in ([ADD], wide, [ADD])))
         assert [kind_of(each[-1]) for each in replies] == ["OK"] * 3
         assert (len(commits) == 2) is is_shared

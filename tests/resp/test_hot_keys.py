@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.resp import _key_queues, transaction
+from shardkv.resp import key_queues, transaction
 from shardkv.resp.commands import scripts
 from shardkv.resp.dispatch import work_of
 from shardkv.resp.multi import KEPT_WORK_BYTES
@@ -105,7 +105,7 @@ async def test_a_lone_command_takes_one_read_and_one_commit(world):
 @in_world(**ONE_GROUP)
 async def test_commands_take_effect_in_their_order_of_arrival(world):
     proxy = await start_proxy(world)
-    commits, count = record_commits(proxy), 1 + _key_queues.MAX_COMMANDS + 1
+    commits, count = record_commits(proxy), 1 + key_queues.MAX_COMMANDS + 1
     replies = await at_once(proxy, [[["GETSET", "a", number + 1]] for number in range(count)])
     assert replies == [b"%d" % number for number in range(count)]
     assert len(commits) == 3
@@ -120,7 +120,7 @@ async def test_commands_with_keys_of_their_own_share_commits_up_to_a_limit(world
     requests = [multi(*ADD, *(["GETSET", f"{number}-{key}", 1] for key in "abc")) for number in range(400)]
     replies = await at_once(proxy, requests)
     assert replies == [[b"%d" % (number + 1), None, None, None] for number in range(400)]
-    assert [len(body.writes) for body in commits] == [4, _key_queues.MAX_SHARED_KEYS, 175]
+    assert [len(body.writes) for body in commits] == [4, key_queues.MAX_SHARED_KEYS, 175]
 
 
 @in_world(**ONE_GROUP)

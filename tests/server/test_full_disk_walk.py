@@ -204,7 +204,7 @@ def test_flushes_end_although_live_data_does_not_fit_into_a_compaction(small_dis
 
 
 def test_a_trial_that_fills_the_disk_is_not_repeated_at_the_next_start(small_disk, monkeypatch):
-    monkeypatch.setattr("shardkv.storage._compaction_guard.may_compaction_fit", lambda *_: True)
+    monkeypatch.setattr("shardkv.storage.compaction_guard.may_compaction_fit", lambda *_: True)
     with closing(RocksEngine(small_disk)) as engine:
         engine._db.set_options({"disable_auto_compactions": "true"})
         asyncio.run(add_tables(engine, 4, 2000_000))

@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from shardkv import Change
-from shardkv.server import _large_entries, watching
-from shardkv.server._large_entries import ENCODING_BYTES, MAX_PIECE_BYTES, count_that_fits
+from shardkv.server import large_entries, watching
+from shardkv.server.large_entries import ENCODING_BYTES, MAX_PIECE_BYTES, count_that_fits
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.history import HistoryPage, LoggedChange
 from shardkv.wire.kv.watches import (
@@ -33,7 +33,7 @@ from tests.state.one_machine import write
 VALUE = bytes(1000)
 KEYS = [b"a/%02d" % number for number in range(20)]
 # A piece has three changes with their previous values, or six without.
-with_small_pieces = mock.patch.object(_large_entries, "MAX_PIECE_BYTES", 6500)
+with_small_pieces = mock.patch.object(large_entries, "MAX_PIECE_BYTES", 6500)
 in_one_group = in_world(groups=(1,), controllers=1, shards=1, replicas=1)
 
 

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from shardkv.client.queues.keys import QueueKeys, claim_key, new_stamp, stamp_key
-from shardkv.server.writes._low_space import is_accepted_on_low_space
+from shardkv.server.writes.low_space import is_accepted_on_low_space
 from shardkv.wire.kv.frames import APPEND, DELETE, EXPIRE, INCR, PUT, TRANSACTIONS, WITH_TTL
 from shardkv.wire.kv.transactions import (
     PREPARES,

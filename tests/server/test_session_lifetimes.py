@@ -10,7 +10,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionClock, SessionEntry, used_ms_of
-from shardkv.server.migration._sessions import date_kept_sessions, with_target_dates
+from shardkv.server.migration.sessions import date_kept_sessions, with_target_dates
 from shardkv.server.migration.shard_copy import Chunk
 from shardkv.state import commands, layout
 from shardkv.state.codec import items_of, put_items

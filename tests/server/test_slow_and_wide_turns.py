@@ -10,8 +10,8 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.core.commit import covers
 from shardkv.resp.transaction import MAX_OPERATIONS
-from shardkv.server.writes.turn_contender import Needs
-from shardkv.server.writes.turn_fairness import PROBATION_SECONDS, TICKET_GAP
+from shardkv.server.contention.turn_contender import Needs
+from shardkv.server.contention.turn_fairness import PROBATION_SECONDS, TICKET_GAP
 from shardkv.wire.kv import turns as reservations
 from shardkv.wire.kv.frames import PUT, MalformedFrame
 from shardkv.wire.kv.transactions import MAX_KEYS, Body, unpack

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from shardkv.server.writes.turn_fairness import PROBATION_SECONDS, TICKET_GAP
+from shardkv.server.contention.turn_fairness import PROBATION_SECONDS, TICKET_GAP
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.turns import POLL_SECONDS, READ_COVER, WIDE_TURN_SECONDS, WRITE_COVER, Action
 from tests.helpers.cases import cases

@@ -7,10 +7,10 @@ import weakref
 
 import pytest
 
-from shardkv.server.writes import turn_fairness, turn_line, turns
-from shardkv.server.writes.reservations import KEY_OVERHEAD_BYTES, MIN_RESERVATION_SECONDS
-from shardkv.server.writes.turn_contender import Needs
-from shardkv.server.writes.turn_fairness import FREE_SECONDS, PROBATION_SECONDS, QUANTUM_SECONDS, TICKET_GAP
+from shardkv.server.contention import turn_fairness, turn_line, turns
+from shardkv.server.contention.reservations import KEY_OVERHEAD_BYTES, MIN_RESERVATION_SECONDS
+from shardkv.server.contention.turn_contender import Needs
+from shardkv.server.contention.turn_fairness import FREE_SECONDS, PROBATION_SECONDS, QUANTUM_SECONDS, TICKET_GAP
 from shardkv.state import commands
 from shardkv.wire.kv.frames import ABANDON, FORBIDDEN, GET, PUT, RENEW, TRANSACT, Limits
 from shardkv.wire.kv.transactions import pack

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import DeadlineExceeded, TransactionConflict
-from shardkv.server.writes import turn_line
+from shardkv.server.contention import turn_line
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import turns
 from shardkv.wire.kv.frames import MalformedFrame

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import AsyncShardClerk
-from shardkv.server.writes import reservations
+from shardkv.server.contention import reservations
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import GET, PREPARE, PUT, READ, SETTLE, WRITE, Limits, Status
 from shardkv.wire.kv.transactions import Body, ParticipantList, ParticipantStatus, Prepare, pack, pack_prepare

@@ -12,8 +12,9 @@ import pytest
 from shardkv import Stale
 from shardkv.raft.errors import NotLeader
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.server import _confirmations, watching
-from shardkv.server._confirmations import Confirmations, aligned_deadline, is_plain
+from shardkv.server import confirmations as _confirmations
+from shardkv.server import watching
+from shardkv.server.confirmations import Confirmations, aligned_deadline, is_plain
 from shardkv.state import commands
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, parse_reply

@@ -14,7 +14,7 @@ import pytest
 from shardkv.client import Synced
 from shardkv.client.watches.manager import LONG_POLL_SECONDS
 from shardkv.raft.errors import NotLeader
-from shardkv.server._confirmations import is_plain
+from shardkv.server.confirmations import is_plain
 from shardkv.server.watching import LINGER_SECONDS, RESPITE_SECONDS
 from shardkv.state.ownership import State
 from shardkv.wire.kv.frames import PUT

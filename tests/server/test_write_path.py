@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.raft.errors import Busy, NotLeader
+from shardkv.server.contention.reservations import Waiters
 from shardkv.server.migration.catch_up import CatchUpMeter
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.server.recovery.gate import RecoveryGate
@@ -23,7 +24,6 @@ from shardkv.server.writes.large_writes import (
     LargeWrites,
 )
 from shardkv.server.writes.path import WritePath
-from shardkv.server.writes.reservations import Waiters
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WRITE, Limits, Status

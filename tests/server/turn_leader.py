@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.server.writes.reservations import Waiters
-from shardkv.server.writes.turn_fairness import TICKET_GAP
-from shardkv.server.writes.turns import Turns
+from shardkv.server.contention.reservations import Waiters
+from shardkv.server.contention.turn_fairness import TICKET_GAP
+from shardkv.server.contention.turns import Turns
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import PREPARE, PUT, WRITE, Limits

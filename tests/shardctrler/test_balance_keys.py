@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.load.workload import SHAPES, SPREAD
+from shardkv.benchmark.workload import SHAPES, SPREAD
 from shardkv.shardctrler.balance.view import ClusterView
 from tests.helpers.cases import examples
 from tests.sim.models.balance_keys import KeyModel

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shardkv.raft.relay.request import RelayedCall
-from shardkv.shardctrler.nodes._links import find_missing_link
+from shardkv.shardctrler.nodes.links import find_missing_link
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from tests.sim.loop import run

@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.storage import _compaction_guard
-from shardkv.storage._compaction_guard import RESTART_DELAY_SECONDS, TRIAL, CompactionGuard
+from shardkv.storage import compaction_guard
+from shardkv.storage.compaction_guard import RESTART_DELAY_SECONDS, TRIAL, CompactionGuard
 from shardkv.storage.database import STALL_TABLES, RocksOptions
 from shardkv.storage.ingest import CROWDED_TABLES
 from shardkv.storage.reclaim import MIN_DEAD_BYTES, largest_compaction_bytes
@@ -79,7 +79,7 @@ class SmallDisk:
 def disk(tmp_path, monkeypatch):
     disk = SmallDisk(tmp_path)
     monkeypatch.setattr("shardkv.raft.disk.free_bytes", lambda path: disk.free_bytes)
-    monkeypatch.setattr(_compaction_guard, "monotonic", lambda: disk.now)
+    monkeypatch.setattr(compaction_guard, "monotonic", lambda: disk.now)
     yield disk
     disk.engine.close()
 
@@ -258,7 +258,7 @@ def test_a_failed_flush_pauses_nothing_but_a_later_error_does(disk, monkeypatch)
 
 def test_live_data_is_counted_again_only_once_the_free_space_has_doubled(disk, monkeypatch):
     disk.reopen_with(DUE_TABLES, LITTLE)
-    monkeypatch.setattr(_compaction_guard, "compact", compact := Mock())
+    monkeypatch.setattr(compaction_guard, "compact", compact := Mock())
     for free_bytes, attempts in (LITTLE, 1), (2 * LITTLE, 1), (2 * LITTLE + 1, 2), (PLENTY, 2):
         disk.free_bytes = free_bytes
         disk.poll()
@@ -281,7 +281,7 @@ def test_a_pause_stalls_and_throttles_nothing_and_ends_without_a_stall(disk):
 @pytest.mark.costly
 def test_tables_that_arrive_during_the_merge_that_ends_a_pause_do_not_crowd_level_0(disk, monkeypatch):
     """The merge does not include them, so they would stall writes as soon as the pause ends."""
-    merge_level_0, level_0_at_end = _compaction_guard.merge_level_0, []
+    merge_level_0, level_0_at_end = compaction_guard.merge_level_0, []
 
     def merge_while_tables_arrive(database):
         merge_level_0(database)
@@ -292,7 +292,7 @@ def test_tables_that_arrive_during_the_merge_that_ends_a_pause_do_not_crowd_leve
             disk.engine._ingester.ingest(path, arriving, END)
         level_0_at_end.append(disk.level_0)
 
-    monkeypatch.setattr(_compaction_guard, "merge_level_0", merge_while_tables_arrive)
+    monkeypatch.setattr(compaction_guard, "merge_level_0", merge_while_tables_arrive)
     disk.engine.write([], {END: b""}, SnapshotMeta(1, 1))  # The merged table spans the arriving ones.
     disk.reopen_with(STALL_TABLES, PLENTY)
     disk.poll()

@@ -1,1 +1,1 @@
-"""Tests of `shardkv verify`, whose load and rules are in `shardkv/_verify/`."""
+"""Tests of `shardkv verify`, whose load and rules are in `shardkv/verify/`."""

@@ -3,8 +3,8 @@
 import asyncio
 from random import Random
 
-from shardkv._verify.run import Plan, Verification
 from shardkv.client import AsyncShardClerk
+from shardkv.verify.run import Plan, Verification
 
 NAME = "0123abcd"
 

@@ -5,10 +5,10 @@ import re
 
 import pytest
 
-from shardkv._verify import report as reporting
-from shardkv._verify.sweep import delete_run, find_foreign_key
 from shardkv.client import AsyncShardClerk, Busy, ShardKVError
 from shardkv.raft.protocol.space import Space
+from shardkv.verify import report as reporting
+from shardkv.verify.sweep import delete_run, find_foreign_key
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
 from tests.sim import verify_soak

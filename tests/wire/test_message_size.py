@@ -11,8 +11,8 @@ from shardkv import BadRequest, OutcomeUnknown
 from shardkv import shardkv_pb2 as pb
 from shardkv.wire.calls import CALLS, Code, ok_reply, parse_reply
 from shardkv.wire.rpc import server_stream
-from shardkv.wire.rpc._message_size import READ_ONLY_CALLS, sendable_reply
 from shardkv.wire.rpc.handshake import Authenticator
+from shardkv.wire.rpc.message_size import READ_ONLY_CALLS, sendable_reply
 from shardkv.wire.rpc.stream import CALL, MAX_PAYLOAD_BYTES, RECORD, Parser
 from shardkv.wire.security.secrets import Secrets
 from tests.cluster.grpc_world import FrontEnd, RpcFailure, leader, service_at

@@ -4,7 +4,8 @@
     reply      outcome u8 | slot u16 | ticket
     ticket     epoch u64 | term u64 | number u64
 
-A lock waiter may try to acquire a key when it has its turn. `shardkv/server/lock_queues.py` has the protocol.
+A lock waiter may try to acquire a key when it has its turn. `shardkv/server/contention/lock_queues.py` has the
+protocol.
 """
 
 from __future__ import annotations

@@ -10,7 +10,8 @@ its fingerprint.
 In place of a footprint, COMMIT may have the checksums of the transaction's writes, by which the leader
 recognizes the commit.
 
-A transaction in line is a *contender*. `shardkv/server/writes/turns.py` has the protocol. This module is pure.
+A transaction in line is a *contender*. `shardkv/server/contention/turns.py` has the protocol. This module is
+pure.
 """
 
 from __future__ import annotations

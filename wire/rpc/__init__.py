@@ -20,7 +20,7 @@ A new stream passes these:
 Special cases:
 
     blocking_stream.py      a stream that a blocking caller uses from its own thread
-    _message_size.py        turns a request or a reply that is too large for a message into an error
+    message_size.py        turns a request or a reply that is too large for a message into an error
     held_calls.py           keeps the calls that a server holds back from blocking their stream
     handoff.py              passes gRPC connections from a node to its replicas
     ready_connection.py     replies to a readiness or liveness probe

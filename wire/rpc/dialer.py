@@ -32,12 +32,12 @@ from shardkv.wire.calls import (
     reject,
 )
 from shardkv.wire.rpc import abandoned_replicas
-from shardkv.wire.rpc._message_size import reject_large_request
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, FoundingId, HandshakeRejected
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.lookups import lookup_failure, timeout_text
+from shardkv.wire.rpc.message_size import reject_large_request
 from shardkv.wire.rpc.resolver import Resolver, resolve, shared_resolver
 from shardkv.wire.rpc.stream import (
     BACKGROUND_PING_SECONDS,

@@ -16,11 +16,11 @@ from dataclasses import replace
 from functools import partial
 
 from shardkv.wire.calls import LONG_POLLS, METHODS, BatchHandler, Code, Handler, busy_text, reject
-from shardkv.wire.rpc._message_size import READ_ONLY_CALLS, sendable_reply
 from shardkv.wire.rpc.acceptor import OVER_QUOTA, Inbound
 from shardkv.wire.rpc.fairness import CONNECTION, OWNER
 from shardkv.wire.rpc.handshake import Authenticator, Channel, Greeting
 from shardkv.wire.rpc.held_calls import HeldCalls
+from shardkv.wire.rpc.message_size import READ_ONLY_CALLS, sendable_reply
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
     CALL,

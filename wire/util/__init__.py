@@ -17,7 +17,7 @@ Begin with `steps.py`, because the servers' long computations build on it.
     Text             `text.py` formats messages, `key_text.py` writes keys as arguments, `address.py` validates
                      addresses, and `extras.py` says how to install an optional dependency.
                      `host_header.py` checks the host name of an HTTP request.
-    Logging          `log_throttle.py` limits repeated lines. `_streams.py` writes to a stream that nobody
+    Logging          `log_throttle.py` limits repeated lines. `streams.py` writes to a stream that nobody
                      may read.
     The system       `platform.py` has the calls that differ between systems, and `fork_guard.py` keeps `fork()`
                      out of native locks. `ready_probe.py` is the format of readiness probes.

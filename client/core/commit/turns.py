@@ -1,4 +1,4 @@
-"""The client side of taking turns at contended keys (`shardkv/server/writes/turns.py`).
+"""The client side of taking turns at contended keys (`shardkv/server/contention/turns.py`).
 
 A transaction that has lost a conflict reserves its keys at the leaders of their groups, and runs again in its
 turn. The clerk then remembers these keys as *hot*, so that its next transactions on them join the queue instead

@@ -1,6 +1,6 @@
 """Finds out what a change of the shard map would do, without changing anything.
 
-The controllers plan the request itself (`shardctrler/_draft.py`). If a group would get no shard, the splits
+The controllers plan the request itself (`shardctrler/draft.py`). If a group would get no shard, the splits
 are then chosen as by the real command (`spread.py`), on a copy of the map.
 """
 

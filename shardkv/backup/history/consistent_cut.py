@@ -15,7 +15,7 @@ if the shard has passed through a group whose log is not archived.
 
 Some participants may have voted but still wait for the decision. They are resolved when the groups are rebuilt
 (restore.py). If an archive ends before a vote, it lacks a participant of the transaction, and the restore
-goes back a little (`restoring/_cut_window.py`). This module does no I/O.
+goes back a little (`restoring/cut_window.py`). This module does no I/O.
 """
 
 from __future__ import annotations

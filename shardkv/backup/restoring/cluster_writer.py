@@ -96,7 +96,7 @@ OPTIONS = RestoreOptions()
 
 HAS_DATA = "the cluster is not empty: restore into an empty one"
 ADD_SPACE = "Add machines or enlarge the disks, and repeat the command"
-LAYOUT_RUN_NAME = "laying out the shards"  # A run with this name writes no data (`_layout.py`).
+LAYOUT_RUN_NAME = "laying out the shards"  # A run with this name writes no data (`layout.py`).
 
 
 class RunLost(BackupError, kind="RunLost"):

@@ -10,7 +10,7 @@ A migration's target may have lost the end of its log before that was archived. 
 shard is then the one that its source has deleted, so the source is rebuilt a second time, without the deletion.
 
 The cluster time follows causality (`server/cluster_time/`), so the entries up to any time are a consistent cut.
-The entries around that time are still examined (`_cut_window.py`), because one group's archive may end there.
+The entries around that time are still examined (`cut_window.py`), because one group's archive may end there.
 They extend the cut only if they lack the cluster time: below its feature level, or from a clerk before 0.18.
 """
 
@@ -45,9 +45,9 @@ from shardkv.backup.history.incidents import has_drained
 from shardkv.backup.history.last_holders import GroupShards, HeldRange, held_ranges
 from shardkv.backup.history.log_reader import History, read_history
 from shardkv.backup.manifest import BackupError, Damaged, GroupBackup, Manifest
-from shardkv.backup.restoring._cut_window import CutWindow, EntryId, IncompleteCut
-from shardkv.backup.restoring._layout import lay_out, wait_for_freed_space
 from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
+from shardkv.backup.restoring.cut_window import CutWindow, EntryId, IncompleteCut
+from shardkv.backup.restoring.layout import lay_out, wait_for_freed_space
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.backup.retention import catalog
 from shardkv.backup.retention.location_owner import has_own_group

@@ -49,8 +49,8 @@ from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError, Damaged, Missing
-from shardkv.raft.file_permissions import make_directory, restrict_permissions
 from shardkv.raft.protocol.messages import EntryKind
+from shardkv.wire.util.file_permissions import make_directory, restrict_permissions
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, unique_suffix, write_atomically
 from shardkv.wire.util.platform import sync_file
 

@@ -73,7 +73,7 @@ async def run_at_complete_time[T](
 
     Each attempt gets a new directory in `scratch`. One that fails in this way has not written to the cluster.
     """
-    from shardkv.backup.restoring._cut_window import IncompleteCut  # It imports RocksDB.
+    from shardkv.backup.restoring.cut_window import IncompleteCut  # It imports RocksDB.
 
     requested_ms = point.time_ms
     while True:  # Each attempt has an earlier time, and that of the backup is complete.

@@ -1,4 +1,4 @@
-"""The command `bench`: a closed-loop or open-loop load test. The load generator is in `shardkv.load`."""
+"""The command `bench`: a closed-loop or open-loop load test. The load generator is in `shardkv.benchmark`."""
 
 from __future__ import annotations
 
@@ -18,6 +18,35 @@ import click
 from shardkv.admin.errors import Failed, convert_errors
 from shardkv.admin.session import Session
 from shardkv.admin.shard_map.bench_boundaries import remove_boundaries
+from shardkv.benchmark.driver import LoadPlan
+from shardkv.benchmark.idle_groups import explain_idle_groups
+from shardkv.benchmark.leftovers import Cleanup, remove_leftovers
+from shardkv.benchmark.plot import load_matplotlib, plot
+from shardkv.benchmark.results import INTERVAL_SECONDS, RunResults, SeenConfig
+from shardkv.benchmark.work import explain_work
+from shardkv.benchmark.workers import (
+    MAX_CALLERS,
+    MAX_THREADS,
+    Job,
+    WorkerFailed,
+    callers_for,
+    delete_keys,
+    find_lookalike,
+    run,
+    run_at_multiple,
+)
+from shardkv.benchmark.workload import (
+    DISTRIBUTIONS,
+    INSERT,
+    KINDS,
+    PLAIN_READS,
+    SHAPES,
+    SPREAD,
+    WORKLOADS,
+    Workload,
+    mix_of_reads,
+    parse_mix,
+)
 from shardkv.cli.measure.bench_map import following_map
 from shardkv.cli.measure.bench_view import IntervalLines, LiveView
 from shardkv.cli.shared.common import MAX_NUMBER, FiniteRange, NonEmptyPath, Seconds, parsed_with
@@ -40,35 +69,6 @@ from shardkv.cli.shared.umask import callers_umask
 from shardkv.client import AsyncShardClerk, ShardKVError, Unavailable
 from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import with_certificate_reason
-from shardkv.load.driver import LoadPlan
-from shardkv.load.idle_groups import explain_idle_groups
-from shardkv.load.leftovers import Cleanup, remove_leftovers
-from shardkv.load.plot import load_matplotlib, plot
-from shardkv.load.results import INTERVAL_SECONDS, RunResults, SeenConfig
-from shardkv.load.work import explain_work
-from shardkv.load.workers import (
-    MAX_CALLERS,
-    MAX_THREADS,
-    Job,
-    WorkerFailed,
-    callers_for,
-    delete_keys,
-    find_lookalike,
-    run,
-    run_at_multiple,
-)
-from shardkv.load.workload import (
-    DISTRIBUTIONS,
-    INSERT,
-    KINDS,
-    PLAIN_READS,
-    SHAPES,
-    SPREAD,
-    WORKLOADS,
-    Workload,
-    mix_of_reads,
-    parse_mix,
-)
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, quote_key
 from shardkv.wire.kv.frames import MAX_VALUE_BYTES

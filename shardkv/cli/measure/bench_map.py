@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from shardkv.admin.session import Session
+from shardkv.benchmark.results import INTERVAL_SECONDS, SeenConfig
 from shardkv.cli.shared.session import in_session
 from shardkv.client._sync.driver import background_loop
 from shardkv.client.core.runtime.waiting import LoopCall
-from shardkv.load.results import INTERVAL_SECONDS, SeenConfig
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 
 POLL_SECONDS = 1.0  # Each poll waits this long for a change, so a silent controller is soon replaced.

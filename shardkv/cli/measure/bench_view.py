@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 from rich.live import Live
 from rich.table import Table
 
+from shardkv.benchmark.results import INTERVAL_SECONDS, Interval, RunResults, SeenConfig, config_at
 from shardkv.cli.shared.output import console, print_line
 from shardkv.cli.shared.progress import Progress
-from shardkv.load.results import INTERVAL_SECONDS, Interval, RunResults, SeenConfig, config_at
 
 # The largest width of the live view, including its bars, in characters.
 LIVE_COLUMNS = 80

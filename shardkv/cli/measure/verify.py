@@ -1,4 +1,4 @@
-"""The command `verify`: a load that checks every reply. The load and its rules are in `shardkv._verify`."""
+"""The command `verify`: a load that checks every reply. The load and its rules are in `shardkv.verify`."""
 
 from __future__ import annotations
 
@@ -20,10 +20,6 @@ from random import Random
 
 import click
 
-from shardkv._verify.placement import NAME_PATTERN
-from shardkv._verify.report import Report
-from shardkv._verify.run import Plan, Verification
-from shardkv._verify.sweep import delete_run, find_foreign_key
 from shardkv.admin.errors import REJECTED, UNREACHABLE, USAGE, Failed, explain_error
 from shardkv.admin.session import Session
 from shardkv.cli.shared.common import FiniteRange, Seconds
@@ -47,6 +43,10 @@ from shardkv.cli.shared.session import with_session
 from shardkv.client import AsyncShardClerk, PermissionDenied, ShardKVError
 from shardkv.client.core.operations import Consistency
 from shardkv.shardctrler.shard_map import Config, quote_key
+from shardkv.verify.placement import NAME_PATTERN
+from shardkv.verify.report import Report
+from shardkv.verify.run import Plan, Verification
+from shardkv.verify.sweep import delete_run, find_foreign_key
 from shardkv.wire.util.text import plural
 
 MAX_RATE = 100_000

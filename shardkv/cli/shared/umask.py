@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import click
 
-from shardkv.raft.file_permissions import set_private_umask
+from shardkv.wire.util.file_permissions import set_private_umask
 
 CALLERS_UMASK = "shardkv.umask"  # The key in click's `Context.meta`.
 

@@ -9,7 +9,7 @@ Begin with `diagnosis.py`:
     migrations.py       the progress of migrations, and what blocks them
     ownership.py        the shards whose owner a recovery has left in doubt
     lookup_problems.py  processes whose host names could not be resolved
-    _last_resort.py     when advice may name a command that loses data
+    last_resort.py     when advice may name a command that loses data
     folding.py          folds the messages that repeat for many groups
 
 These files concern a cluster of nodes:

@@ -10,8 +10,8 @@ from collections import defaultdict
 
 from shardkv.observe.collecting.group_statuses import silent_addresses
 from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing._last_resort import is_new_and_unneeded, may_give_up, silent_group_advice
 from shardkv.observe.diagnosing.availability import count_available, count_moving
+from shardkv.observe.diagnosing.last_resort import is_new_and_unneeded, may_give_up, silent_group_advice
 from shardkv.observe.diagnosing.levels import levels_json
 from shardkv.observe.diagnosing.lookup_problems import is_hidden, lookup_problems
 from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations

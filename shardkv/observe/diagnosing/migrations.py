@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from shardkv.observe.collecting.overview import AwaitedShards, Overview
-from shardkv.observe.diagnosing._last_resort import may_give_up
+from shardkv.observe.diagnosing.last_resort import may_give_up
 from shardkv.observe.diagnosing.ownership import orphaned_pulls
 from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
 from shardkv.observe.symptoms.phrases import Phrase, Quotation

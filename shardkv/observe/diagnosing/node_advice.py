@@ -29,7 +29,7 @@ import shlex
 
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing._last_resort import may_give_up, silent_group_advice
+from shardkv.observe.diagnosing.last_resort import may_give_up, silent_group_advice
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
 from shardkv.observe.diagnosing.node_summary import REVOKED_ADVICE, running_node_advice
 from shardkv.observe.diagnosing.old_disks import OldDisk, empty_node_advice, judge_all_disks, silent_node_advice

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 from shardkv.observe.collecting.overview import Overview, is_rejected_pull
-from shardkv.observe.diagnosing._last_resort import may_give_up
+from shardkv.observe.diagnosing.last_resort import may_give_up
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
 from shardkv.observe.symptoms.replica_problems import (
     LATER_ADVICE,

@@ -22,7 +22,7 @@ from pathlib import PurePosixPath
 
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing._last_resort import may_give_up
+from shardkv.observe.diagnosing.last_resort import may_give_up
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
 from shardkv.observe.diagnosing.survivors import find_survivors, hosted_replica
 from shardkv.observe.symptoms.pods import any_pod, pod_of

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.symptoms._corrupt_voters import survivor_rank
+from shardkv.observe.symptoms.corrupt_voters import survivor_rank
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import HostedReplica, NodeReport, reachable
 

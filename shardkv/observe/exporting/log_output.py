@@ -28,8 +28,8 @@ from math import inf
 from pathlib import Path
 from typing import TextIO
 
-from shardkv.wire.util._streams import write_unbuffered
 from shardkv.wire.util.log_throttle import LogThrottle
+from shardkv.wire.util.streams import write_unbuffered
 from shardkv.wire.util.text import format_time, plural, printable
 
 # The queue of the writer thread holds at most this many lines.

@@ -3,7 +3,7 @@
 These functions take status replies, and return messages for operators. Begin with `replica_problems.py`:
 
     replica_problems.py     `Problem`, and the problems of a replica or a Raft group
-    _corrupt_voters.py      a group whose corrupt replicas prevent an election
+    corrupt_voters.py      a group whose corrupt replicas prevent an election
     phrases.py              texts that carry their facts as data, so that programs need not read them
     slow_parts.py           disks and links that work, but slowly
     login_problems.py       processes that run, but reject a login

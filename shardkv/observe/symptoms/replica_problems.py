@@ -15,7 +15,7 @@ from math import ceil
 from statistics import median
 from typing import Self
 
-from shardkv.observe.symptoms._corrupt_voters import corrupt_voters_advice, survivor_rank
+from shardkv.observe.symptoms.corrupt_voters import corrupt_voters_advice, survivor_rank
 from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.pods import any_pod
 from shardkv.observe.symptoms.tls_problems import tls_problems

@@ -30,8 +30,8 @@ from shardkv.process.serving.wiring import build_controller_server
 from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler._draft import Draft
 from shardkv.shardctrler.client import POLL_SECONDS, ControllerClient
+from shardkv.shardctrler.draft import Draft
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS
 from shardkv.wire.security.sealing import seal, unseal

@@ -47,12 +47,6 @@ from shardkv.process.serving.version_check import check_member_versions
 from shardkv.process.serving.wiring import Interfaces, Settings, open_replica, store_of, with_relative_path
 from shardkv.raft.disk import RealDirectory, free_bytes
 from shardkv.raft.errors import CorruptLog, CorruptState, StorageError
-from shardkv.raft.file_permissions import (
-    GROUP_AND_WORLD_BITS,
-    restrict_permissions,
-    set_private_umask,
-    warn_if_open,
-)
 from shardkv.raft.integrity.repair import record_corruption
 from shardkv.raft.leadership.preference import keep_preferred_leader
 from shardkv.raft.membership.incarnations import IncarnationTracker
@@ -75,6 +69,12 @@ from shardkv.wire.security.sealing import Sealing, seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.util.address import split_address
+from shardkv.wire.util.file_permissions import (
+    GROUP_AND_WORLD_BITS,
+    restrict_permissions,
+    set_private_umask,
+    warn_if_open,
+)
 from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.scratch import remove_abandoned_scratch

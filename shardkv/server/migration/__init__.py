@@ -41,6 +41,6 @@ Begin with `tasks.py`, which has the first and the last step, and starts the cop
 - `departure.py` registers the group's addresses after it has left the map.
 - `progress.py` tracks stalled migrations, and logs the start and end of each migration.
 - `ttls.py` adjusts the TTLs of migrating keys.
-- `_sessions.py` adjusts the dates of migrating session entries.
+- `sessions.py` adjusts the dates of migrating session entries.
 - `options.py` has the tuning values.
 """

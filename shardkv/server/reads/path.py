@@ -13,6 +13,7 @@ from math import inf
 from shardkv.raft.errors import Busy, NotLeader
 from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.replica import Replica
+from shardkv.server.contention.reservations import Waiters
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.reads.reader import Reader
 from shardkv.server.recovery.gate import RecoveryGate
@@ -20,7 +21,6 @@ from shardkv.server.service import CallHandler, Service
 from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.group_commit import resolve_future
-from shardkv.server.writes.reservations import Waiters
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Code, ok_reply, reject

@@ -7,7 +7,7 @@ slices, and uses four parts:
     budget.py        how much one slice and the whole reply may read
     prefetching.py   what a slice waits for while the disk is slow
     operations.py    what each operation does, and `FrameRead`, the progress of one frame
-    _one_instant.py  when a reply must end after a pause
+    one_instant.py  when a reply must end after a pause
 
 A slice never waits, so it reads the state at one instant between the request and its reply. Two slices may see
 different states, and the shard may even migrate away between them, so each slice checks the ownership again.
@@ -34,7 +34,7 @@ from contextlib import AbstractContextManager, suppress
 from math import inf
 
 from shardkv.raft.errors import Busy
-from shardkv.server.reads._one_instant import SliceInstant
+from shardkv.server.reads.one_instant import SliceInstant
 from shardkv.server.reads.operations import FrameRead, ReadOperations
 from shardkv.server.reads.prefetching import prefetch_slice
 from shardkv.server.reads.validation import LogAfter

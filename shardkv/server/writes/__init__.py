@@ -6,12 +6,12 @@ Begin with `path.py`, which takes a frame from its caller to its log entry. It c
     base_latency.py         tells a slow disk from overload
     compaction_throttle.py  slows bulk writers while compactions lag (`shardkv/server/throttle.py`)
     admission.py            takes the operations that must be rejected out of the frame
-    _low_space.py           the writes that are still accepted while the disks are nearly full
+    low_space.py           the writes that are still accepted while the disks are nearly full
     large_writes.py         tracks the large frames in flight, which may take minutes to commit
     group_commit.py         merges the small frames of all callers into one log entry
 
 The other files keep contending operations from starving. Their state is only in the leader's memory, and
-`contention.py` serves their calls:
+`contention/service.py` serves their calls:
 
     reservations.py         reserves keys for the reads and writes that cross-group transactions keep blocking
     turns.py                lets transactions that have conflicted take turns, and defines the protocol

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shardkv.server.writes._low_space import is_accepted_on_low_space
+from shardkv.server.writes.low_space import is_accepted_on_low_space
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (

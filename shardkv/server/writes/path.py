@@ -15,8 +15,10 @@ from functools import partial
 from shardkv.raft.errors import Busy
 from shardkv.raft.replica import Replica
 from shardkv.server.cluster_time.service import ClusterTime
+from shardkv.server.contention.lock_queues import LockQueues
+from shardkv.server.contention.reservations import Waiters, as_votes
+from shardkv.server.contention.turns import Turns
 from shardkv.server.expiry.throttle import ExpiryMeter
-from shardkv.server.lock_queues import LockQueues
 from shardkv.server.migration.catch_up import CatchUpMeter
 from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.service import CallHandler, Service
@@ -27,8 +29,6 @@ from shardkv.server.writes.backpressure import LATE_SECONDS, Outcome, WriteBackl
 from shardkv.server.writes.compaction_throttle import CompactionMeter
 from shardkv.server.writes.group_commit import GroupCommit, OnResult, resolve_future
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, first_write_of
-from shardkv.server.writes.reservations import Waiters, as_votes
-from shardkv.server.writes.turns import Turns
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine

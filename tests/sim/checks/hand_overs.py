@@ -6,7 +6,7 @@ it must have the same values, versions, deadlines, fencing tokens, session entri
 differences are correct:
 
 - Each group counts down TTLs by itself, so deadlines may differ by about the duration of the migration.
-- The target may raise the date of a session entry, up to its own time (`server/migration/_sessions.py`). An
+- The target may raise the date of a session entry, up to its own time (`server/migration/sessions.py`). An
   entry may be missing once it has expired by that time. The target may keep one that the source has swept.
 - If either group was below `Feature.VERSIONS` during the copy, keys may get a new, higher version, and the
   short TTLs of prepared writes may be rounded up.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from shardkv.access.authorizer import AccessControl
 from shardkv.wire.calls import LONG_POLLS, Handler
-from shardkv.wire.rpc._message_size import READ_ONLY_CALLS
 from shardkv.wire.rpc.fairness import CONNECTION
+from shardkv.wire.rpc.message_size import READ_ONLY_CALLS
 from shardkv.wire.security.auth import Caller, Login, recheck_permissions
 from shardkv.wire.security.secrets import Verifier
 

@@ -32,10 +32,10 @@ from shardkv.raft.piggyback import Piggyback
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, ReplyCallback, Unreachable
-from shardkv.wire.rpc._message_size import reject_large_request, sendable_reply
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.message_size import reject_large_request, sendable_reply
 from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,

@@ -26,7 +26,7 @@ LIMITS = {
     ("shardkv.client.core.requests", "SCAN_PAGE_PAIRS"): (2, 3),
     ("shardkv.client.snapshots.client", "FRAME_KEYS"): (1, 2),
     ("shardkv.gateway.service", "MAX_LIST_READS"): (1, 2),
-    ("shardkv.resp._key_queues", "MAX_COMMANDS"): (2, 3),
+    ("shardkv.resp.key_queues", "MAX_COMMANDS"): (2, 3),
     ("shardkv.resp.commands.keyspace", "SCAN_PAGE_KEYS"): (2, 5),
     ("shardkv.resp.clerk", "SNAPSHOT_READ_KEYS"): (1, 2),
     ("shardkv.resp.read_window", "FIRST_COMMANDS"): (1, 2),

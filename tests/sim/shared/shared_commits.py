@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from unittest import mock
 
-from shardkv.resp._key_queues import KeyQueue, WaitingCommand
+from shardkv.resp.key_queues import KeyQueue, WaitingCommand
 from tests.sim.loop import world_time
 from tests.sim.shared.history import History
 

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
+from shardkv.benchmark.driver import delete_all
+from shardkv.benchmark.workload import SHAPE_PATTERNS, is_lookalike
 from shardkv.client import AsyncShardClerk
-from shardkv.load.driver import delete_all
-from shardkv.load.workload import SHAPE_PATTERNS, is_lookalike
 
 BATCH_KEYS = 100_000  # About this many keys are held in memory before they are deleted.
 PROGRESS_KEYS = 10_000  # The progress is reported after each this many scanned keys.

@@ -5,9 +5,9 @@ reports of blocked reads (`reservations.py`).
 from __future__ import annotations
 
 from shardkv.raft.replica import Replica
+from shardkv.server.contention.reservations import MAX_RETRY_SECONDS, Waiters
+from shardkv.server.contention.turns import Turns
 from shardkv.server.service import CallHandler, Service
-from shardkv.server.writes.reservations import MAX_RETRY_SECONDS, Waiters
-from shardkv.server.writes.turns import Turns
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import turns as reservations
 from shardkv.wire.kv.frames import Limits

@@ -6,7 +6,7 @@ from math import nan
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shardkv.load.results import INTERVAL_SECONDS, RunResults
+from shardkv.benchmark.results import INTERVAL_SECONDS, RunResults
 from shardkv.wire.util.text import plural
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.options import MAX_TAKE, SEARCH
 from shardkv.wire.util.tasks import cancel
 
-# Only calls with equal timeouts share a scan (`_shared_scans.py`), so waits are rounded up to this step.
+# Only calls with equal timeouts share a scan (`shared_scans.py`), so waits are rounded up to this step.
 _WAIT_STEP_SECONDS = 0.5
 
 

@@ -33,8 +33,8 @@ from shardkv.client.errors import (
     ShardKVError,
     TransactionConflict,
 )
-from shardkv.resp._deadlines import SHORT_WAIT_SHARE, Deadline, Groups
 from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked
+from shardkv.resp.deadlines import SHORT_WAIT_SHARE, Deadline, Groups
 from shardkv.resp.read_window import ReadWindow
 from shardkv.resp.replies import CommandError, Reply
 from shardkv.resp.transaction import OWN_ERRORS, BufferedExecutor, Footprint, ProxyTransaction, merge_reads

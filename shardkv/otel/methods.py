@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from shardkv import client
 from shardkv.client.watches.feeds import Feed
-from shardkv.otel._calls import (
+from shardkv.otel.calls import (
     AcquireCall,
     BatchCall,
     Call,
@@ -24,7 +24,7 @@ from shardkv.otel._calls import (
     Tracing,
     TransactionCall,
 )
-from shardkv.otel._wrappers import wrap_background, wrap_call, wrap_lazy
+from shardkv.otel.wrappers import wrap_background, wrap_call, wrap_lazy
 
 
 class Traced(NamedTuple):

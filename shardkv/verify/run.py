@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from math import ceil
 from random import Random
 
-from shardkv._verify.judge import Accounts, Counter, Register
-from shardkv._verify.owners import Environment, Owner, Pacer, now
-from shardkv._verify.placement import fits, place_site, range_below
-from shardkv._verify.report import OUTAGE_SECONDS, Report, name_group, name_shards
 from shardkv.client import AsyncShardClerk, PermissionDenied
 from shardkv.client.core.operations import Consistency
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
+from shardkv.verify.judge import Accounts, Counter, Register
+from shardkv.verify.owners import Environment, Owner, Pacer, now
+from shardkv.verify.placement import fits, place_site, range_below
+from shardkv.verify.report import OUTAGE_SECONDS, Report, name_group, name_shards
 from shardkv.wire.util.tasks import cancel_and_wait
 
 TICK_SECONDS = 0.1  # Outages are measured to this precision.

@@ -24,9 +24,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Hashable
 
-from shardkv.server.writes.reservations import MAX_RESERVED_BYTES
-from shardkv.server.writes.turn_contender import Contender, Needs, Usage
-from shardkv.server.writes.turn_line import ORDER, Line
+from shardkv.server.contention.reservations import MAX_RESERVED_BYTES
+from shardkv.server.contention.turn_contender import Contender, Needs, Usage
+from shardkv.server.contention.turn_line import ORDER, Line
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.wire.kv.turns import TURN_SECONDS
 

@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.server.writes.reservations import Footprint, Waiters, footprint
-from shardkv.server.writes.turn_contender import Contender, Guard
+from shardkv.server.contention.reservations import Footprint, Waiters, footprint
+from shardkv.server.contention.turn_contender import Contender, Guard
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import ABANDON, RENEW, TRANSACTIONS, WRITE, MalformedFrame
 from shardkv.wire.kv.transactions import TWO_PHASE_KINDS, Body, unpack

@@ -9,9 +9,9 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from shardkv._verify.placement import key_pattern, range_below
 from shardkv.client import AsyncShardClerk, ShardKVError
 from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.verify.placement import key_pattern, range_below
 from shardkv.wire.util.tasks import run_each
 
 CONCURRENT_DELETES = 256

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
-from shardkv.server.writes.reservations import Footprint
+from shardkv.server.contention.reservations import Footprint
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.wire.kv.transactions import Body
 from shardkv.wire.kv.turns import TURN_SECONDS, WIDE_TURN_SECONDS, WRITE_COVER, write_checksum

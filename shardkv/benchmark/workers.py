@@ -29,13 +29,13 @@ from typing import Any
 
 import uvloop
 
+from shardkv.benchmark import driver
+from shardkv.benchmark.driver import LoadPlan, Recorder
+from shardkv.benchmark.results import Interval, RunResults
+from shardkv.benchmark.workload import PHASE_OFFSETS, OperationGenerator, Workload
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, ShardClerk, ShardKVError, Unavailable
 from shardkv.client.core.transport import slow_calls
 from shardkv.client.errors import reason_of, with_reason
-from shardkv.load import driver
-from shardkv.load.driver import LoadPlan, Recorder
-from shardkv.load.results import Interval, RunResults
-from shardkv.load.workload import PHASE_OFFSETS, OperationGenerator, Workload
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.tls import Tls
 

@@ -6,7 +6,7 @@ was *due*. So a stall counts for every operation that had to wait, which avoids 
 An open loop adds callers when it needs them, because starting thousands at once would delay its operations.
 
 The callers of a blocking clerk are threads, and are measured the same way. They share the interpreter's time
-with the clerk's event loop, so an open loop exceeds their number only during a stall (`_threads.py`).
+with the clerk's event loop, so an open loop exceeds their number only during a stall (`threads.py`).
 """
 
 from __future__ import annotations
@@ -23,16 +23,10 @@ from operator import length_hint
 from random import Random
 from typing import Any
 
-from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
-from shardkv.client._async.transactions import AsyncTransaction
-from shardkv.client._sync.transactions import Transaction
-from shardkv.client.core.operations import Consistency
-from shardkv.client.errors import reason_of
-from shardkv.client.txn.atomic import AtomicBuilderT
-from shardkv.load._threads import CallerThreads
-from shardkv.load.results import INTERVAL_SECONDS, Interval
-from shardkv.load.work import Work, total_work, work_functions
-from shardkv.load.workload import (
+from shardkv.benchmark.results import INTERVAL_SECONDS, Interval
+from shardkv.benchmark.threads import CallerThreads
+from shardkv.benchmark.work import Work, total_work, work_functions
+from shardkv.benchmark.workload import (
     COUNT,
     DELETE_RANGE,
     INCR,
@@ -56,6 +50,12 @@ from shardkv.load.workload import (
     is_lookalike,
     written_keys,
 )
+from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
+from shardkv.client._async.transactions import AsyncTransaction
+from shardkv.client._sync.transactions import Transaction
+from shardkv.client.core.operations import Consistency
+from shardkv.client.errors import reason_of
+from shardkv.client.txn.atomic import AtomicBuilderT
 
 Emit = Callable[[int, Interval], None]
 

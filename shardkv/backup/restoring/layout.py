@@ -18,8 +18,6 @@ from math import inf
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring._placement import Disks, sizes_by_group
-from shardkv.backup.restoring._slices import Slice, measure_slices
 from shardkv.backup.restoring.cluster_writer import (
     ADD_SPACE,
     LAYOUT_RUN_NAME,
@@ -28,6 +26,8 @@ from shardkv.backup.restoring.cluster_writer import (
     list_all_locks,
     locked_cluster,
 )
+from shardkv.backup.restoring.placement import Disks, sizes_by_group
+from shardkv.backup.restoring.slices import Slice, measure_slices
 from shardkv.observe.collecting.overview import Overview, fetch_overview
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS

@@ -12,8 +12,8 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from itertools import islice
 from operator import attrgetter
 
-from shardkv.server.writes.reservations import MAX_RESERVED_BYTES, MAX_WAITERS
-from shardkv.server.writes.turn_contender import Contender, Needs
+from shardkv.server.contention.reservations import MAX_RESERVED_BYTES, MAX_WAITERS
+from shardkv.server.contention.turn_contender import Contender, Needs
 from shardkv.wire.kv.turns import MAX_TICKET
 from shardkv.wire.rpc.fairness import FairSlots
 from shardkv.wire.util.tasks import cancel, resolve

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from shardkv._verify.judge import Call, State, Violation
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId, quote_key
+from shardkv.verify.judge import Call, State, Violation
 from shardkv.wire.util.key_text import escape_key, json_bytes
 from shardkv.wire.util.text import format_ranges, format_time, plural
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from shardkv.load.results import RunResults
-from shardkv.load.workload import SPREAD, Workload
+from shardkv.benchmark.results import RunResults
+from shardkv.benchmark.workload import SPREAD, Workload
 from shardkv.shardctrler.shard_map import Config, Gid
 
 

@@ -20,7 +20,11 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TypeVar
 
-from shardkv._verify.judge import (
+from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.client.core.operations import Consistency
+from shardkv.client.internal import ClerkInternals
+from shardkv.shardctrler.shard_map import Config, Gid, quote_key
+from shardkv.verify.judge import (
     Call,
     Counter,
     Kind,
@@ -31,11 +35,7 @@ from shardkv._verify.judge import (
     Violation,
     Write,
 )
-from shardkv._verify.report import Report
-from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, ShardKVError, Unavailable
-from shardkv.client.core.operations import Consistency
-from shardkv.client.internal import ClerkInternals
-from shardkv.shardctrler.shard_map import Config, Gid, quote_key
+from shardkv.verify.report import Report
 from shardkv.wire.util.backoff import delay_after
 from shardkv.wire.util.limits import TokenBucket
 from shardkv.wire.util.tasks import run_each

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from shardkv.load.workload import (
+from shardkv.benchmark.workload import (
     COUNT,
     DELETE_RANGE,
     INCR,

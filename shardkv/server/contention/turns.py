@@ -93,11 +93,11 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.raft.replica import Replica
-from shardkv.server.writes.reservations import Waiters
-from shardkv.server.writes.turn_contender import Contender, Guard, Needs, Usage
-from shardkv.server.writes.turn_fairness import Fairness
-from shardkv.server.writes.turn_guards import Guards
-from shardkv.server.writes.turn_line import Line
+from shardkv.server.contention.reservations import Waiters
+from shardkv.server.contention.turn_contender import Contender, Guard, Needs, Usage
+from shardkv.server.contention.turn_fairness import Fairness
+from shardkv.server.contention.turn_guards import Guards
+from shardkv.server.contention.turn_line import Line
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.transactions import unpack
 from shardkv.wire.kv.turns import NO_TICKET, POLL_SECONDS, TURN_SECONDS, Action, Outcome, Request

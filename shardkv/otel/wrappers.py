@@ -18,7 +18,7 @@ from opentelemetry.context import Context, attach
 from opentelemetry.instrumentation.utils import is_instrumentation_enabled
 
 from shardkv.client._async.opening import Opening
-from shardkv.otel._calls import Attached, Call, Function, Tracing
+from shardkv.otel.calls import Attached, Call, Function, Tracing
 
 MakeCall = Callable[[Any, tuple[Any, ...], dict[str, Any]], Call]  # It takes an instance and the arguments.
 

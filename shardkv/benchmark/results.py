@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from struct import Struct
 from typing import Any, NamedTuple
 
-from shardkv.load.work import Work, total_work
-from shardkv.load.workload import KINDS
+from shardkv.benchmark.work import Work, total_work
+from shardkv.benchmark.workload import KINDS
 from shardkv.wire.calls import Reason
 from shardkv.wire.util.text import format_time
 
