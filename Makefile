@@ -183,13 +183,13 @@ SOAK_OPTIONS = --first $(FIRST_SEED) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SOAK
 # Without either, it runs 200 seeds. SOAKS="main disaster" chooses some soaks, and WORKERS the number of processes.
 # It goes on after a failure, prints a command that replays each failed seed, and names them all at the end.
 sim-soak: $(VENV)/.quick
-	$(BIN)/python -m tests.sim.run_soaks $(SOAK_OPTIONS)
+	$(BIN)/python -m tests.sim.soaks.run_soaks $(SOAK_OPTIONS)
 
 ## Run the soaks under coverage.py, and list the branches that no seed took.
 # It takes the variables of sim-soak. Runs add up until the measured source changes, or you delete build/reach/.
 # SEEDS=0 prints only the list.
 sim-reach: venv
-	$(BIN)/python -m tests.sim.reach $(SOAK_OPTIONS)
+	$(BIN)/python -m tests.sim.soaks.reach $(SOAK_OPTIONS)
 
 ## Explore every order of moves and recoveries in the larger scopes.
 # A violation prints its shortest trace. The search takes about eight minutes.

@@ -1,7 +1,7 @@
 """The RPC interface: reply codes, rejections, and the table of all calls with their required permissions.
 
 `TABLE` lists every call. The authorizer (`shardkv/access/authorizer.py`) uses it, metrics take their
-labels from it, and `tests/cluster/test_call_matrix.py` tries every entry with every kind of caller. A server
+labels from it, and `tests/access/test_call_matrix.py` tries every entry with every kind of caller. A server
 does not start if it handles a call that is not in the table, or lacks one that is (`check_streams`,
 `check_unary`).
 

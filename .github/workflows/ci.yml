@@ -41,7 +41,7 @@ jobs:
             3.15
             3.14
       - run: make venv
-      - run: SHARDKV_PYTHONS=python3.15 .venv/bin/python -m pytest tests/cli/test_package.py
+      - run: SHARDKV_PYTHONS=python3.15 .venv/bin/python -m pytest tests/package/test_package.py
   macos:
     runs-on: macos-14
     timeout-minutes: 15

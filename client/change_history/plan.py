@@ -13,8 +13,8 @@ resolved anywhere, before the first survey ends was prepared everywhere by then.
 nothing prepared and no log grown, all its writes lie before the ends. Otherwise a read snapshot, which waits
 for prepared transactions and cannot starve, provides the cut. It is closed at once.
 
-A change must preserve these invariants. `tests/client/test_change_history_plan.py` checks them against a model
-of two-phase commit, and `tests/server/test_history_trail.py` in simulated clusters.
+A change must preserve these invariants. `tests/client/undo/test_change_history_plan.py` checks them against a
+model of two-phase commit, and `tests/server/test_history_trail.py` in simulated clusters.
 
 1. A plan includes all writes of each transaction that was acknowledged before the planning began.
 2. Its cut is consistent. Without a snapshot, as on a full disk, the surveys are repeated until the timeout.

@@ -15,7 +15,7 @@ from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.snapshots import Action, SnapshotRequest
 from tests.backup.archived_logs import Log, made, restored
 from tests.backup.in_memory import InMemory
-from tests.server.barriers import KEYS, before_release, fill
+from tests.server.snapshots.barriers import KEYS, before_release, fill
 from tests.sim.world import World, in_world
 
 

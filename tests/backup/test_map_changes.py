@@ -28,7 +28,7 @@ from tests.backup.busy_cluster import (
 from tests.backup.restoring import NEW, restore
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
-from tests.server.migrations import partition
+from tests.server.migration.migrations import partition
 from tests.sim.loop import world_time
 from tests.sim.table_moves import SMALL_TABLES
 from tests.sim.world import START_MS, in_world

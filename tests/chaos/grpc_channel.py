@@ -9,7 +9,7 @@ from typing import Any
 import grpc.aio
 
 from shardkv.kv_pb2_grpc import KVStub
-from tests.cluster.grpc_world import MAX_ATTEMPTS, RpcFailure
+from tests.gateway.grpc_world import MAX_ATTEMPTS, RpcFailure
 
 RETRY_POLICY = {
     "maxAttempts": MAX_ATTEMPTS,

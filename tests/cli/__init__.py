@@ -8,5 +8,5 @@ which gives wrong input to every command, and finds new commands by itself.
     status_output.py                 runs `status` against a simulated cluster, and reads its output
     json_fields.py                   finds the fields of a command's JSON output, and those in its help
     tests/helpers/refusals.py                checks a failed command's exit status and reason
-    conftest.py                      builds the package for the fixture `wheel`
+    package/conftest.py                      builds the package for the fixture `wheel`
 """

@@ -11,7 +11,7 @@ import pytest
 from shardkv import ANY_VERSION, JSON, Entry
 from shardkv import shardkv_pb2 as pb
 from shardkv.wire.calls import Code, reject
-from tests.cluster.grpc_world import HERE, THERE, FrontEnd, failure, follower, identity, leader, service_at
+from tests.gateway.grpc_world import HERE, THERE, FrontEnd, failure, follower, identity, leader, service_at
 from tests.sim.world import World, in_world
 
 

@@ -28,10 +28,10 @@ PATTERNS = (
     r"observe/test_check.py::test_replicas_agree_while_shards_move\w+\[[1-3]\]",
     r"cluster/test_sharded_kv.py::test_concurrent_clients_through_every_change\[2\]",
     r"backup/test_map_changes.py::test_backups_are_exact_while_the_map_keeps_changing\[[23]\]",
-    r"server/test_moves_under_load.py::test_a_move_ends_with_a_short_freeze\w+\[(markers|small|sorted|transac)",
+    r"server/migration/test_moves_under_load.py::test_a_move_ends_with_a_short_freeze\w+\[(markers|small|sorted|transac)",
     r"majority/liveness/test_liveness.py::test_the_rows_hold_for_longer_than_the_timers\[default",
-    r"server/test_slow_syncs.py::test_a_sudden_overload_of_a_slow_group\w+\[0\.5-3-10",
-    r"server/test_moves_under_load.py::test_every_acknowledged_write_arrives_although_leaders_change\[[12]\]",
+    r"server/writes/test_slow_syncs.py::test_a_sudden_overload_of_a_slow_group\w+\[0\.5-3-10",
+    r"server/migration/test_moves_under_load.py::test_every_acknowledged_write_arrives_although_leaders_change\[[12]\]",
     r"shardctrler/test_lost_map.py::test_the_map_is_rebuilt_from_the_groups\[[3-5]\]",
     r"sim/suite/test_backups.py::test_restores_match_the_model\[[2-5]\]",
     r"sim/suite/test_old_machines.py::test_random_histories_with_old_machines_lose_no_write\[[12]\]",
@@ -52,7 +52,7 @@ PATTERNS = (
     r"sim/suite/test_rare_paths.py::test_a_few_seeds_strike",
     r"sim/suite/test_versions.py::test_a_few_seeds_have_every_kind_of_event",
     r"manual/test_tour.py::test_the_simulator_finds_the_planted_bug_and_passes_without_it\[4",
-    r"cli/test_bench_commands.py::test_a_migration_benchmark_runs_all_of_its_steps",
+    r"bench/test_bench_commands.py::test_a_migration_benchmark_runs_all_of_its_steps",
     r"harness/test_mutate.py::test_a_run_reports_the_survivors_and_the_unreached_lines_of_a_change",
 )
 RELEASE_TEST = re.compile(f"tests/({'|'.join(PATTERNS)})")

@@ -1,7 +1,7 @@
 """The table of the clerk's methods, with one sample call for each.
 
-`client/timed_calls.py`, `client/stepwise_calls.py`, `client/interrupted_calls.py`,
-`platforms/blocking_calls.py`, `majority/calls.py` and `cluster/test_permissions.py` fill in their own keys.
+`client/timed_calls.py`, `client/stepwise_calls.py`, `runtime/interrupted_calls.py`,
+`platforms/blocking_calls.py`, `majority/calls.py` and `access/test_permissions.py` fill in their own keys.
 They also have the exceptions, such as locks and transactions, which each test uses in its own way. Each test
 fails if a public method is in neither place.
 """

@@ -21,8 +21,8 @@ from shardkv.http.proxy import HttpProxy
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.kv.transactions import MAX_KEYS
+from tests.access.call_matrix import ADMIN, ALLOWED, READER, WRITER
 from tests.check.sources import ROOT
-from tests.cluster.call_matrix import ADMIN, ALLOWED, READER, WRITER
 from tests.helpers.waiting import eventually, until
 from tests.http.clients import CONNECT, ENVELOPE, METHODS, Client, ConnectClient, curl, http_proxy
 

@@ -19,7 +19,7 @@ from shardkv.state.ownership import State
 from shardkv.wire.rpc.stream import MAX_PAYLOAD_BYTES
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.secrets import Secrets, Verifier
-from tests.cluster.grpc_world import FrontEnd, RpcFailure
+from tests.gateway.grpc_world import FrontEnd, RpcFailure
 from tests.limits.front_ends import MAX_EVENT_BYTES, REDIS_PREFIX, HttpCaller, RedisCaller, Refused, request_of
 from tests.server.retained_changes import retain
 from tests.sim import loop

@@ -15,7 +15,7 @@ from shardkv.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PART_KEYS, MAX_PARTS, MAX_RANGES_BYTES
 from tests.client.wide_cluster import begin_slow_move, key_in_each_shard
-from tests.cluster.grpc_world import HERE, THERE, Context, Write, failure, identity, leader, service_at
+from tests.gateway.grpc_world import HERE, THERE, Context, Write, failure, identity, leader, service_at
 from tests.limits.rows import above, below
 from tests.resp.simulated import SimulatedProxy
 from tests.server.retained_changes import retain

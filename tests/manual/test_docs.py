@@ -21,7 +21,7 @@ import shardkv.testing
 from shardkv.cli.main import main
 from shardkv.state.ownership import TRANSITIONS
 from tests.check.sources import sources
-from tests.sim.run_soaks import SOAKS
+from tests.sim.soaks.run_soaks import SOAKS
 
 ROOT = Path(__file__).parents[2]
 DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "examples/README.md"])

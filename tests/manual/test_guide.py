@@ -134,7 +134,7 @@ def test_the_python_blocks_run_as_printed(
     if page.name == "client.md":  # It defines a test.
         names["test_ada"](shardkv_clerk)
     if page.name == "celery.md":
-        # tests/cli/test_package.py lets a worker run this task.
+        # tests/package/test_package.py lets a worker run this task.
         names["add"].delay(1, 2)
         assert shardkv_clerk.queue("celery/queues/celery").size() == 1
         names["app"].close()

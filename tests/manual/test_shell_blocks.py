@@ -39,7 +39,7 @@ NOT_RUN = [
     (
         "docs/security.md",
         "^Your own CA",
-        "tests/cli/test_own_ca.py runs it, and starts a cluster with its files.",
+        "tests/cli/access/test_own_ca.py runs it, and starts a cluster with its files.",
     ),
     ("docs/upgrading.md", "^How to upgrade", GUIDE),
     ("docs/monitoring.md", "opentelemetry-instrument", "tests/otel/test_real_cluster.py uses that launcher."),

@@ -1,11 +1,11 @@
-"""`tests/sim/backup_soak.py` finds each bug in `backups.py`."""
+"""`tests/sim/soaks/backup_soak.py` finds each bug in `backups.py`."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.mutants import backups
-from tests.sim import backup_soak
+from tests.sim.soaks import backup_soak
 
 pytestmark = pytest.mark.soak
 

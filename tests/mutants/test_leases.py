@@ -1,11 +1,11 @@
-"""Each planted violation of a rule of `tests/sim/lease_soak.py` is found by the check of that rule."""
+"""Each planted violation of a rule of `tests/sim/soaks/lease_soak.py` is found by the check of that rule."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.mutants import locks
-from tests.sim import lease_soak
+from tests.sim.soaks import lease_soak
 
 pytestmark = pytest.mark.costly
 

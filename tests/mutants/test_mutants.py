@@ -24,15 +24,10 @@ from shardkv.client import ShardClerk
 from shardkv.client._sync import driver
 from shardkv.state import deduplication as kept_records
 from shardkv.wire.kv import frames
-from tests.client import (
-    test_blocking_locks,
-    test_frames_that_get_lost,
-    test_locks,
-    test_order_of_writes,
-    test_orphans,
-)
-from tests.client import test_transaction_bodies as bodies
+from tests.client.coordination import test_blocking_locks, test_locks
+from tests.client.core import test_frames_that_get_lost, test_order_of_writes, test_orphans
 from tests.client.one_group import OneGroup
+from tests.client.txn import test_transaction_bodies as bodies
 from tests.cluster import test_replaced_members as replaced
 from tests.helpers.power import Power
 from tests.mutants import (
@@ -52,37 +47,27 @@ from tests.mutants import (
 from tests.raft import (
     test_clocks,
     test_disk_hangs,
-    test_incarnations,
-    test_installs,
     test_leaders_at_work,
-    test_leases_and_quorums,
     test_leases_in_handovers,
-    test_message_checks,
     test_narrow_links,
     test_power_failures,
     test_reads_and_flow,
-    test_repair,
-    test_snapshot_streams,
-    test_snapshots,
     test_wal,
-    test_without_state,
 )
-from tests.server import test_group_commit, test_group_levels, test_migration, test_reply_limits, test_watches
+from tests.raft.catch_up import test_installs, test_snapshot_streams, test_snapshots
+from tests.raft.integrity import test_repair
+from tests.raft.membership import test_incarnations
+from tests.raft.protocol import test_leases_and_quorums, test_message_checks, test_without_state
+from tests.server import test_group_levels, test_watches
 from tests.server import test_transactions as steps
+from tests.server.migration import test_migration
+from tests.server.reads import test_reply_limits
+from tests.server.writes import test_group_commit
 from tests.shardctrler import test_controller
-from tests.sim import (
-    lock_order,
-    loop,
-    lost_groups,
-    raft_soak,
-    raft_walk,
-    snapshotting,
-    soak,
-    strike_soak,
-    users_soak,
-)
+from tests.sim import lock_order, loop, lost_groups, raft_walk, snapshotting
 from tests.sim.models import migration_chain
 from tests.sim.raft import operators
+from tests.sim.soaks import raft_soak, soak, strike_soak, users_soak
 from tests.sim.workloads import watches as watching
 from tests.state import (
     test_expiry,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.mutants import locks, queues
-from tests.sim import queue_soak
+from tests.sim.soaks import queue_soak
 
 pytestmark = pytest.mark.costly
 

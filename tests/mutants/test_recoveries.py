@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.mutants import recoveries
-from tests.sim import disaster_soak
+from tests.sim.soaks import disaster_soak
 
 SEEDS = range(0, 600, 6)  # These seeds aim at a migration, and have no archiver.
 # Each row ends with the seed that is tried first.

@@ -6,7 +6,7 @@ import pytest
 
 from tests.helpers.cases import cases
 from tests.mutants import versions
-from tests.sim import version_soak
+from tests.sim.soaks import version_soak
 from tests.sim.workloads.versions import ConditionIgnored, NotExactlyOnce, VersionFell
 
 # These seeds have no old groups, so they reach the later steps of the scenario soonest.

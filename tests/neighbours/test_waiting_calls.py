@@ -12,7 +12,7 @@ from shardkv.gateway.principal import Principal
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.frames import GET
 from shardkv.wire.util.tasks import cancel_and_wait
-from tests.cluster.grpc_world import failure, lock_keys
+from tests.gateway.grpc_world import failure, lock_keys
 from tests.neighbours.ways import Grpc
 from tests.neighbours.world import DOOMED, FAR, NEAR, TROUBLED, make_world, now
 from tests.sim.loop import run

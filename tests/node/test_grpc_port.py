@@ -29,7 +29,7 @@ from shardkv.testing import SHARDKV
 from shardkv.wire.rpc.handoff import HandoffReceiver
 from shardkv.wire.rpc.listener import is_grpc
 from shardkv.wire.util.platform import raise_open_file_limit
-from tests.cluster.grpc_example import counted, install_node_client
+from tests.gateway.grpc_example import counted, install_node_client
 from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.processes import PORTS

@@ -14,10 +14,10 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.check.sources import ROOT
-from tests.cluster.grpc_example import counted, install_node_client
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.compat.stored_clusters import as_bytes, expected, unpack
+from tests.gateway.grpc_example import counted, install_node_client
 from tests.helpers.waiting import until
 from tests.node.machines import ADMIN, WHEEL, Machines
 from tests.node.manual import blocks

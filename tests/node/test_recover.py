@@ -1,4 +1,4 @@
-"""`recover` beside a real node. tests/cli/test_recover.py has the refusals that need no process."""
+"""`recover` beside a real node. tests/cli/operate/test_recover.py has the refusals that need no process."""
 
 import os
 import signal

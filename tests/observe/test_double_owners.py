@@ -13,7 +13,7 @@ from shardkv.shardctrler import server
 from shardkv.web.document import page_json
 from shardkv.wire.status import ShardStatus
 from tests.check.procedures import Procedure
-from tests.cluster.grpc_world import FrontEnd, service_at
+from tests.gateway.grpc_world import FrontEnd, service_at
 from tests.observe.large_cluster import LargeCluster
 from tests.observe.stale_owner import INTACT, leave_a_stale_owner
 from tests.sim import loop

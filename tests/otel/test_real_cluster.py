@@ -15,9 +15,9 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from shardkv import AsyncShardClerk
 from shardkv.otel.methods import Traced, rows
 from tests.check.shell_blocks import shell_blocks
-from tests.cli.wheels import build_wheel, copy_source
 from tests.client.both_clerks import done
 from tests.helpers.clerk_methods import END, KEY, KEYS, METHODS, PREFIX, START, VALUE, result_of
+from tests.package.wheels import build_wheel, copy_source
 
 pytestmark = pytest.mark.processes
 

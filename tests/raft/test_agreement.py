@@ -10,7 +10,7 @@ import pytest
 from shardkv.raft.errors import OutcomeUnknown, RaftError
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Entry, EntryKind, HeldEntry
 from shardkv.raft.replica import Replica
-from tests.raft.bare import Core
+from tests.raft.protocol.bare import Core
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld, in_world
 

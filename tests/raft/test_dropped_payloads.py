@@ -9,7 +9,7 @@ import pytest
 from shardkv.raft.protocol import space
 from shardkv.raft.protocol.messages import AppendEntries, Envelope, InstallSnapshot
 from shardkv.raft.protocol.space import Space, filter_by_space
-from tests.raft.roles import HEARTBEAT, commands, follower
+from tests.raft.protocol.roles import HEARTBEAT, commands, follower
 
 APPEND = replace(HEARTBEAT, entries=commands(1))
 CHUNK = InstallSnapshot(last_index=9, last_term=1, total=1, offset=0, data=b"x", crc=0)

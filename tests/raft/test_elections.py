@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
 from tests.helpers.cases import cases
-from tests.raft.bare import Core
+from tests.raft.protocol.bare import Core
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld, in_world
 

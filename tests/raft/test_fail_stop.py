@@ -15,8 +15,8 @@ from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.monitoring.readiness import ReplicaReadiness
 from shardkv.raft.protocol.messages import Envelope, ReadIndex, ReadIndexReply
 from shardkv.raft.replica import Hooks
-from tests.raft.bare import TICK
 from tests.raft.envelopes import HEARTBEAT
+from tests.raft.protocol.bare import TICK
 from tests.raft.scripted_replica import (
     Script,
     as_follower,

@@ -13,7 +13,7 @@ from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from tests.doubles import disk_space, double_of
-from tests.raft.bare import Core
+from tests.raft.protocol.bare import Core
 from tests.sim.environment.virtual_time import in_virtual_time
 
 

@@ -27,7 +27,7 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from tests.helpers.cases import examples
-from tests.raft.bare import Core
+from tests.raft.protocol.bare import Core
 
 pytestmark = pytest.mark.costly
 

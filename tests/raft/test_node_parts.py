@@ -13,7 +13,7 @@ from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.protocol.ready import DriverHealth, Write
 from shardkv.raft.protocol.space import MIN_FREE_BYTES, Space
 from shardkv.raft.wal import WalWriter
-from tests.raft.roles import commands, leader
+from tests.raft.protocol.roles import commands, leader
 
 
 @pytest.mark.parametrize("level", Space)

@@ -7,7 +7,7 @@ import pytest
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope
 from shardkv.raft.protocol.ready import DriverHealth
 from shardkv.raft.transport import QUIESCENT_FLAG, decode_batch, encode_batch
-from tests.raft.bare import Core
+from tests.raft.protocol.bare import Core
 
 
 class Group:

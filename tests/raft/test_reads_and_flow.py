@@ -25,7 +25,7 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.protocol.progress import Mode, Progress
 from shardkv.raft.protocol.ready import Options
-from tests.raft.bare import Core
+from tests.raft.protocol.bare import Core
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld, in_world
 

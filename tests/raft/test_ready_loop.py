@@ -34,8 +34,8 @@ from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Hooks
 from shardkv.wire.util.time_slice import SLICE_MS
-from tests.raft.bare import TICK
 from tests.raft.envelopes import ASK, HEARTBEAT
+from tests.raft.protocol.bare import TICK
 from tests.raft.scripted_replica import (
     ADDRESSES,
     ENTRY_BYTES,

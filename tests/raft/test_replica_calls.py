@@ -13,8 +13,8 @@ from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES, CommandEncoder, Hooks
 from tests.doubles import double_of
-from tests.raft.bare import TICK, Core
 from tests.raft.envelopes import HEARTBEAT
+from tests.raft.protocol.bare import TICK, Core
 from tests.raft.scripted_replica import (
     Script,
     as_follower,

@@ -11,7 +11,7 @@ from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, Requ
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.state import LeasePromise
 from shardkv.raft.replica import LEASE_SECONDS, ReplicaOptions
-from tests.raft.bare import Core
+from tests.raft.protocol.bare import Core
 from tests.sim.raft.group import in_world
 
 PROMISE_SECONDS = LeasePromise.MARGIN * LEASE_SECONDS

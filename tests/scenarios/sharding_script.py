@@ -18,7 +18,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.causality import pop_log_time
 from shardkv.wire.kv.transactions import PREPARES, ResolveAction, unpack_participant_reply
 from tests.check import linearizability
-from tests.server.migrations import partition
+from tests.server.migration.migrations import partition
 from tests.sim.loop import world_time
 from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.world import World

@@ -16,7 +16,7 @@ from shardkv.wire.calls import Code, HandshakeFailed, parse_reply
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, pack_prepare
 from tests.helpers.waiting import eventually
-from tests.server.migrations import freeze, state_at
+from tests.server.migration.migrations import freeze, state_at
 from tests.sim.world import World, in_world
 
 SOURCE, TARGET, CONTROLLERS = 1, 2, 0

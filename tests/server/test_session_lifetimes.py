@@ -17,7 +17,7 @@ from shardkv.state.codec import items_of, put_items
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import APPEND
 from tests.client.one_group import NOW_MS, OneGroup
-from tests.cluster.grpc_world import FrontEnd, identity, service_at
+from tests.gateway.grpc_world import FrontEnd, identity, service_at
 from tests.sim import loop
 from tests.sim.world import in_world
 from tests.state.one_machine import ONE, write

@@ -23,7 +23,7 @@ from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchSegment, pack_poll
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.helpers.waiting import eventually
-from tests.server.migrations import partition, state_at
+from tests.server.migration.migrations import partition, state_at
 from tests.server.retained_changes import restart_without_buffers, retain, synced_token
 from tests.sim import loop
 from tests.sim.world import in_world

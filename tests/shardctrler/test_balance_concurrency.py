@@ -18,7 +18,8 @@ from shardkv.shardctrler.shard_map import Group
 from tests.helpers.waiting import eventually
 from tests.shardctrler.balance_scenes import Scene, disk_at
 from tests.shardctrler.load_reports import MB, START_MS, balancer_of
-from tests.sim import balance_soak, loop
+from tests.sim import loop
+from tests.sim.soaks import balance_soak
 from tests.sim.world import in_world
 
 HOT = [1000] * 20

@@ -18,7 +18,7 @@ from shardkv.shardctrler.shard_map import Change
 from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.processes import CONTROLLER, Settings
-from tests.sim.soak import small_bounds
+from tests.sim.soaks.soak import small_bounds
 from tests.sim.world import World
 
 pytestmark = pytest.mark.costly

@@ -18,7 +18,7 @@ from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
-from tests.server.migrations import freeze, state_at
+from tests.server.migration.migrations import freeze, state_at
 from tests.sim.faults.disasters import Operator
 from tests.sim.faults.lost_data import give_up
 from tests.sim.world import World, in_world

@@ -21,7 +21,7 @@ from shardkv.shardctrler.shard_map import Change, Config
 from shardkv.wire.calls import parse_reply, retry_after
 from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.util.steps import BYTES_PER_STEP
-from tests.cluster.grpc_world import Context
+from tests.gateway.grpc_world import Context
 from tests.shardctrler.machines import SHARDS, large_machine, split
 from tests.sim.loop import run
 from tests.sim.world import in_world

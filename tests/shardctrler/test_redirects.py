@@ -23,7 +23,7 @@ from shardkv.shardctrler.shard_map import Change, Move, VoidedChain
 from shardkv.state.ownership import ShardDescriptor, State
 from tests.helpers.cases import cases
 from tests.mutants.recoveries import a_loss_ignores_silent_departed_groups
-from tests.server.migrations import freeze, state_at
+from tests.server.migration.migrations import freeze, state_at
 from tests.server.retained_changes import listed, passed_time, retain
 from tests.sim.environment.network import SimDialer
 from tests.sim.faults.lost_data import give_up

@@ -19,7 +19,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.gateway import open_calls
 from shardkv.gateway.parking import OpenCall
 from shardkv.shardctrler.client import AdminRefused
-from tests.cluster.grpc_world import RpcFailure, SimChannel
+from tests.gateway.grpc_world import RpcFailure, SimChannel
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.seeds import (
     run_command,

@@ -11,8 +11,8 @@ from shardkv.verify import report as reporting
 from shardkv.verify.sweep import delete_run, find_foreign_key
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
-from tests.sim import verify_soak
 from tests.sim.loop import world_time
+from tests.sim.soaks import verify_soak
 from tests.sim.world import in_world
 from tests.verify.runs import NAME, start, stored_keys
 

@@ -1,5 +1,5 @@
 """A fork waits for other threads' TLS work and lookups, but never for long. Time is virtual, and one thread
-plays all parts. `tests/client/test_forks.py` has real forks.
+plays all parts. `tests/client/core/runtime/test_forks.py` has real forks.
 """
 
 import asyncio

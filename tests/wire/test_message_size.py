@@ -15,7 +15,7 @@ from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.message_size import READ_ONLY_CALLS, sendable_reply
 from shardkv.wire.rpc.stream import CALL, MAX_PAYLOAD_BYTES, RECORD, Parser
 from shardkv.wire.security.secrets import Secrets
-from tests.cluster.grpc_world import FrontEnd, RpcFailure, leader, service_at
+from tests.gateway.grpc_world import FrontEnd, RpcFailure, leader, service_at
 from tests.sim.loop import run
 from tests.sim.world import in_world
 from tests.wire.batched_client import Client

@@ -8,7 +8,7 @@ changes and migrations, because the line is only in the leader's memory.
 
 A turn is advice: the transaction still validates its reads, so safety never depends on this module. A mistake
 here can only delay or starve callers. So a change must preserve these invariants, which
-`tests/server/test_turn_invariants.py` checks after each step of random walks:
+`tests/server/contention/test_turn_invariants.py` checks after each step of random walks:
 
 1. The line is in the order of the tickets, and a contender's ticket never falls while it is in line.
 2. A poll returns the turn only if no contender ahead conflicts, and as soon as it has then settled (`Turns`).
@@ -17,8 +17,8 @@ here can only delay or starve callers. So a change must preserve these invariant
 5. If the clerks fall silent, timers remove every contender, guard and probation, and free their room.
 
 The rules of `turn_fairness.py` only drop contenders and move them back, so they can be tuned without breaking
-these invariants. `tests/server/test_turn_rules.py` has a test for each rule, and `test_slow_and_wide_turns.py`
-beside it checks the delays that clients see.
+these invariants. `tests/server/contention/test_turn_rules.py` has a test for each rule, and
+`test_slow_and_wide_turns.py` beside it checks the delays that clients see.
 
 This file handles the requests, which are long polls (`wire/kv/turns.py`). `Reservation` in
 `client/core/commit/turns.py` sends them. This file uses five parts, which are all in this directory:
@@ -72,7 +72,8 @@ it needs no WAIT if all have answered its JOIN with FREE.
 
 In this example, client A has the transactions A1 to A3, and client B has B1 and B2. All write the same key. A
 poll lasts 250 ms, and a turn runs out after 500 ms. A client goes to the end of the line once its turns have
-taken 250 ms, its *quantum*. The reply to LEAVE is left out. `tests/server/test_turn_rules.py` replays this.
+taken 250 ms, its *quantum*. The reply to LEAVE is left out. `tests/server/contention/test_turn_rules.py`
+replays this.
 
     ms  | request  | replies             | line     | why
     0   | A1 WAIT  | A1 FREE             | A1       | Nobody is ahead, so the turn of A1 begins.

@@ -1,6 +1,7 @@
 """The lasting faults, and whom they strike. In a cluster of nodes, each fault strikes whole machines.
 
-No fault loses a disk, because all are repaired in the end. `tests/sim/disaster_soak.py` has those that do.
+No fault loses a disk, because all are repaired in the end. `tests/sim/soaks/disaster_soak.py` has those that
+do.
 """
 
 from __future__ import annotations

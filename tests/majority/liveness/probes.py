@@ -13,7 +13,7 @@ from random import Random
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import AsyncShardClerk, ShardKVError
 from shardkv.wire.util.tasks import cancel_and_wait
-from tests.cluster.grpc_world import MAX_ATTEMPTS, FrontEnd, RpcFailure, after_attempts, service_at
+from tests.gateway.grpc_world import MAX_ATTEMPTS, FrontEnd, RpcFailure, after_attempts, service_at
 from tests.majority.liveness.model import Caller, Model, Place
 from tests.majority.liveness.operations import AREAS
 from tests.majority.liveness.situation import CLIENT, Situation

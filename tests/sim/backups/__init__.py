@@ -1,1 +1,1 @@
-"""The archiver and the writers that `tests/sim/backup_soak.py` runs."""
+"""The archiver and the writers that `tests/sim/soaks/backup_soak.py` runs."""

@@ -1,4 +1,4 @@
-"""The parts of `tests/sim/shared_soak.py`, in which all kinds of callers work on the same few dozen keys.
+"""The parts of `tests/sim/soaks/shared_soak.py`, in which all kinds of callers work on the same few dozen keys.
 
 Begin with `model.py`, which is the specification of a key. Each caller uses one *door* to the cluster, and
 records its calls as operations of that model.

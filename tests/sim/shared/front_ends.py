@@ -26,7 +26,7 @@ from shardkv.resp.proxy import RedisProxy
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.security.auth import Login
-from tests.cluster.grpc_world import Context, FrontEnd, RpcFailure, after_attempts
+from tests.gateway.grpc_world import Context, FrontEnd, RpcFailure, after_attempts
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import Host, world_time
 from tests.sim.processes import Process

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim import backup_soak
+from tests.sim.soaks import backup_soak
 
 
 @pytest.mark.costly

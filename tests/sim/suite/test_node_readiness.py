@@ -13,9 +13,9 @@ from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.wire.calls import Code, ok_reply, reject
 from tests.helpers.cases import cases
 from tests.sim import loop
-from tests.sim.node_soak import run_seed
 from tests.sim.nodes.node_world import NodeWorld, with_nodes
 from tests.sim.processes import CONTROLLER
+from tests.sim.soaks.node_soak import run_seed
 
 pytestmark = pytest.mark.costly
 

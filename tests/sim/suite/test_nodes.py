@@ -32,11 +32,11 @@ from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
 from tests.sim.faults.lost_data import give_up
-from tests.sim.node_soak import run_seed
 from tests.sim.nodes.history import History
 from tests.sim.nodes.node_world import OTHER_FOUNDING, REPLACE_AFTER, NodeWorld, with_nodes
 from tests.sim.nodes.refusals import refusal
 from tests.sim.processes import CONTROLLER
+from tests.sim.soaks.node_soak import run_seed
 from tests.sim.world import CLUSTER, in_world
 
 pytestmark = pytest.mark.costly

@@ -13,12 +13,12 @@ from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.shardctrler.nodes.state import directory_name
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.secrets import Verifier
-from tests.cli.status_output import problem_lines, status
+from tests.cli.operate.status_output import problem_lines, status
 from tests.helpers.cases import cases
 from tests.sim import loop
-from tests.sim.node_soak import run_seed
 from tests.sim.nodes import old_machines
 from tests.sim.nodes.node_world import NodeWorld, with_nodes
+from tests.sim.soaks.node_soak import run_seed
 
 pytestmark = pytest.mark.costly
 

@@ -7,8 +7,9 @@ from random import Random
 
 import pytest
 
-from tests.sim import grpc_callers, lane_soak, strike_soak
+from tests.sim import grpc_callers
 from tests.sim.faults.races import ALL_HOLDS, RacingFaults
+from tests.sim.soaks import lane_soak, strike_soak
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

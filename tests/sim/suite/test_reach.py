@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.sim import reach
+from tests.sim.soaks import reach
 
 pytestmark = pytest.mark.processes
 

@@ -12,8 +12,9 @@ from random import Random
 import pytest
 
 from tests.check.sources import ROOT
-from tests.sim import loop, trace_hashes
+from tests.sim import loop
 from tests.sim.environment.network import SimNetwork
+from tests.sim.soaks import trace_hashes
 
 # These seeds need little CPU. That of `disaster` also runs an archiver and `put-back`. In that of `lane`,
 # a transaction waits for several writes in different lanes.
@@ -44,7 +45,7 @@ def test_every_soak_has_a_seed_that_is_repeated():
 
 
 def hashes_in_a_new_process(runs: list[str], hash_seed: str) -> dict[str, str]:
-    command = [sys.executable, "-m", "tests.sim.trace_hashes", *runs]
+    command = [sys.executable, "-m", "tests.sim.soaks.trace_hashes", *runs]
     environment = os.environ | {"PYTHONHASHSEED": hash_seed}
     output = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
     return dict(line.split() for line in output.splitlines())
@@ -66,7 +67,7 @@ def test_one_byte_of_a_message_changes_the_hash(monkeypatch):
         async def deliver():
             SimNetwork(Random(0)).note_arrival("call", "a:1", "b:1", payload)
 
-        monkeypatch.setattr("tests.sim.raft_soak.run_seed", lambda seed: loop.run(deliver()))
+        monkeypatch.setattr("tests.sim.soaks.raft_soak.run_seed", lambda seed: loop.run(deliver()))
         return trace_hashes.hash_of("raft", 0)
 
     assert hash_with(b"a") == hash_with(b"a") != hash_with(b"b")

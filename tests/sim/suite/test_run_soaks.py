@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.sim import run_soaks, trace_hashes
-from tests.sim.run_soaks import Soak
+from tests.sim.soaks import run_soaks, trace_hashes
+from tests.sim.soaks.run_soaks import Soak
 
 
 def run_seed(seed):
@@ -41,7 +41,7 @@ def run(options_of, monkeypatch, capsys):
 
 def test_every_soak_of_a_whole_cluster_is_run():
     modules = {soak.module for soak in run_soaks.SOAKS.values()}
-    assert modules >= set(trace_hashes.SOAKS.values()) - {"tests.sim.raft_soak"}
+    assert modules >= set(trace_hashes.SOAKS.values()) - {"tests.sim.soaks.raft_soak"}
 
 
 @pytest.mark.parametrize(

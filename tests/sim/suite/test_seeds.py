@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from tests.sim import seeds
-from tests.sim.soak import TookTooLong
+from tests.sim.soaks.soak import TookTooLong
 
 
 @pytest.fixture
@@ -66,9 +66,9 @@ def test_no_seed_begins_after_the_time_budget(seeds_at_most, expected, capsys, m
 SEEDS_7_AND_8 = "--first 7 --seeds 2"
 COMMANDS = {
     "tests.majority.liveness.soak": SEEDS_7_AND_8,
-    "tests.sim.balance_soak": SEEDS_7_AND_8,
+    "tests.sim.soaks.balance_soak": SEEDS_7_AND_8,
     "tests.sim.coord_model": "2 7",
-    "tests.sim.node_soak": f"{SEEDS_7_AND_8} --probes",
+    "tests.sim.soaks.node_soak": f"{SEEDS_7_AND_8} --probes",
     "tests.sim.raft_walk": "7 2",
     "tests.sim.snapshotting": SEEDS_7_AND_8,
     "tests.sim.table_moves": "2 7",

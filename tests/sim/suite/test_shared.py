@@ -16,7 +16,6 @@ from shardkv.client.mirrors.api import AsyncMirror
 from shardkv.resp.dispatch import COMMANDS
 from shardkv.resp.session import SESSION_COMMANDS
 from tests.check.sources import ROOT
-from tests.sim import shared_soak
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.shared.access import GUEST, READER, check_permissions
 from tests.sim.shared.checker import WrongReply, check
@@ -24,6 +23,7 @@ from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, His
 from tests.sim.shared.model import COUNTED, IMPOSSIBLE, Between, Not, Operation, Satisfying
 from tests.sim.shared.shared_commits import SHARED_COMMANDS
 from tests.sim.shared.watched_copy import WatchedCopy
+from tests.sim.soaks import shared_soak
 
 SHARED = ROOT / "tests/sim/shared"
 

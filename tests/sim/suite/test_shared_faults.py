@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from tests.sim import shared_soak
 from tests.sim.shared.checker import WrongReply, check
 from tests.sim.shared.history import DONE, NO_EFFECT, UNKNOWN, Call, History
 from tests.sim.shared.lone_door import LEADER_CHANGES
 from tests.sim.shared.model import Operation
 from tests.sim.shared.shortest import needed_for_failure, only_observes, shortest_cycle
+from tests.sim.soaks import shared_soak
 
 A, B, C = KEYS = b"a", b"b", b"c"
 ROUNDS = 30

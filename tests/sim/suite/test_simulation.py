@@ -11,7 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.helpers.cases import cases
-from tests.sim import loop, raft_soak, raft_walk, soak
+from tests.sim import loop, raft_walk
+from tests.sim.soaks import raft_soak, soak
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -23,7 +23,7 @@ from tests.backup.in_memory import InMemory
 from tests.cluster.sharded_data import rows
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
-from tests.server.migrations import partition
+from tests.server.migration.migrations import partition
 from tests.sim import table_moves
 from tests.sim.cluster.engine import SimEngine, SimTableWriter, pack_table, unpack_table
 from tests.sim.loop import world_time

@@ -13,12 +13,13 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import PREPARE_FULL, SETTLE, SectionStatus
 from shardkv.wire.kv.transactions import Body, ResolveAction, pack_resolve
-from tests.sim import loop, trace_hashes
+from tests.sim import loop
 from tests.sim.checks import twins
 from tests.sim.checks.twins import Twins
 from tests.sim.cluster.engine import TwinEngine
 from tests.sim.faults.disasters import Survivor
 from tests.sim.processes import CONTROLLER, Settings
+from tests.sim.soaks import trace_hashes
 from tests.sim.world import World, in_world
 from tests.state.driven_machine import CREATE_LEFT, DrivenMachine, put
 from tests.state.expiring_group import prepared

@@ -6,7 +6,8 @@ from collections import Counter
 
 import pytest
 
-from tests.sim import loop, soak, version_soak
+from tests.sim import loop
+from tests.sim.soaks import soak, version_soak
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -30,7 +30,7 @@ from shardkv.client.core.operation_table import OperationTable
 from shardkv.client.core.operations import LOAD_LANE, LoadWrite
 from shardkv.client.watches.api import AsyncWatch
 from shardkv.wire.kv.frames import Status
-from tests.cluster.grpc_world import FrontEnd
+from tests.gateway.grpc_world import FrontEnd
 
 # A call may be late by this many steps. They are separate timers, so a pause of its process uses up only one.
 SLACK_STEPS, STEP_SECONDS = 5, 0.1

@@ -1,0 +1,1 @@
+"""The tests of logins, permissions, quotas and the audit log."""

@@ -1,0 +1,1 @@
+"""The tests of the administrative operations, and of `ShardAdmin`."""

@@ -1,0 +1,1 @@
+"""The tests of `shardkv bench` and its load generator."""

@@ -1,0 +1,1 @@
+"""The tests of the commands for certificates, users and quotas."""

@@ -1,0 +1,1 @@
+"""The tests of the commands for keys, transactions, locks and past changes."""

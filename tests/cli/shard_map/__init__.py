@@ -1,0 +1,1 @@
+"""The tests of the commands that read or change the shard map."""

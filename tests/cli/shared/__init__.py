@@ -1,0 +1,1 @@
+"""The tests of what all commands share: options, errors, times and the layout of output."""

@@ -1,0 +1,1 @@
+"""The tests of two-phase commit and of turns, on the clerk's side."""

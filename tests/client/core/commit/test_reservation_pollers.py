@@ -1,0 +1,221 @@
+"""Few of a clerk's transactions poll for one key, and the others wait in the clerk while the line advances."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from math import inf
+
+import pytest
+
+from shardkv.client.core.commit.pollers import Pollers
+from shardkv.client.core.commit.turns import MAX_RESERVATIONS_PER_KEY, Reservation, footprint_of
+from shardkv.wire.calls import Code, reject
+from shardkv.wire.kv.turns import NO_TICKET, TURN_SECONDS
+from tests.client.core.commit.scripted_transactions import (
+    BOTH,
+    DROPPED,
+    FREE,
+    LOST,
+    RTT,
+    WAITING,
+    Queues,
+    body_of,
+    now,
+)
+from tests.sim.environment.virtual_time import in_virtual_time
+
+ONE_KEY = body_of([b"a"])
+LONG = 1000  # This timeout does not pass in any test.
+
+
+async def occupy_slots(queues, body=ONE_KEY):
+    """Start as many pollers as a key may have, and return their tasks."""
+    pollers = [asyncio.create_task(queues.reserve(body, timeout=LONG)) for _ in range(MAX_RESERVATIONS_PER_KEY)]
+    await asyncio.sleep(RTT / 2)
+    return pollers
+
+
+def contenders(queues):
+    return {poll.request.contender for poll in queues.polls}
+
+
+@pytest.mark.parametrize(
+    ("body", "is_for_commit", "waits"),
+    [
+        (ONE_KEY, False, True),
+        (body_of([b"b", b"a"]), False, True),
+        (body_of([b"b"]), False, False),
+        (body_of([b"a", b"z"]), False, False),
+        (body_of([b"a"], reads=[b"z"]), False, False),
+        (ONE_KEY, True, False),
+    ],
+    ids=["same key", "second key", "other key", "writes elsewhere", "reads elsewhere", "for a commit"],
+)
+@in_virtual_time
+async def test_a_transaction_waits_behind_pollers_with_one_of_its_keys_and_the_same_groups(
+    body, is_for_commit, waits
+):
+    queues = Queues()
+    queues.replies[1] = [LOST]
+    await occupy_slots(queues)
+    reservation = Reservation(queues.client, is_for_commit)
+    await reservation.wait(footprint_of(body), 0.1)
+    assert len(contenders(queues)) == MAX_RESERVATIONS_PER_KEY + (not waits)
+    assert reservation.is_crowded == reservation.has_waited == waits
+
+
+@pytest.mark.parametrize(("end", "waits"), [(b"e", True), (b"b", False)], ids=["inside", "outside"])
+@in_virtual_time
+async def test_transactions_that_write_other_keys_share_slots_if_those_lie_in_their_scanned_range(end, waits):
+    queues = Queues()
+    queues.replies[1] = [LOST]
+    first, second = (replace(body_of([key]), ranges=((b"a", end, b""),)) for key in (b"c", b"d"))
+    await occupy_slots(queues, first)
+    assert (await queues.reserve(second, timeout=0.1)).is_crowded == waits
+
+
+@in_virtual_time
+async def test_unused_slots_that_are_not_collected_yet_do_not_let_a_transaction_pass():
+    queues = Queues()
+    queues.replies[1] = [LOST]
+    await occupy_slots(queues)
+    unused = Reservation(queues.client)
+    unused.footprint = footprint_of(body_of([b"0"]))
+    kept_alive = unused._find_pollers(is_overdue=False)
+    reservation = await queues.reserve(body_of([b"0", b"a"]), timeout=0.1)
+    assert reservation.is_crowded and not kept_alive.is_in_use
+
+
+@in_virtual_time
+async def test_the_slots_pass_on_in_order_even_if_the_turns_never_end():
+    queues, order = Queues(), []
+
+    async def reserve(number):
+        assert (await queues.reserve(ONE_KEY, timeout=LONG)).has_turn
+        order.append(number)
+
+    await asyncio.gather(*map(reserve, range(5 * MAX_RESERVATIONS_PER_KEY)))
+    assert order == sorted(order) and now() == 5 * RTT
+
+
+@in_virtual_time
+async def test_a_transaction_that_has_lost_in_its_turn_needs_no_slot_again():
+    queues = Queues()
+    holder = await queues.reserve(ONE_KEY)
+    queues.replies[1] = [*[LOST] * MAX_RESERVATIONS_PER_KEY, FREE]
+    await occupy_slots(queues)
+    assert await holder.wait(footprint_of(ONE_KEY), 1, guard=True)
+
+
+@pytest.mark.parametrize(
+    ("body", "reply", "total_timeout", "seconds"),
+    [
+        (ONE_KEY, WAITING, inf, 0.5 + 0.1),
+        (ONE_KEY, WAITING, None, 0.1),
+        (ONE_KEY, LOST, inf, 0.1),
+        (ONE_KEY, reject(Code.NOT_LEADER), inf, 0.1),
+        (BOTH, reject(Code.NOT_LEADER), inf, 0.1),
+    ],
+    ids=["advancing", "no total", "silent leader", "no leader", "no leader in one group"],
+)
+@in_virtual_time
+async def test_a_wait_outlasts_half_of_the_timeout_only_while_the_line_advances(
+    body, reply, total_timeout, seconds
+):
+    queues = Queues()
+    queues.replies[1], queues.replies[2] = [reply], [WAITING]
+    first, *_ = await occupy_slots(queues, body)
+    began = now()
+    asyncio.get_running_loop().call_later(0.5, first.cancel)
+    assert not await Reservation(queues.client).wait(footprint_of(body), 0.2, total_timeout=total_timeout)
+    assert now() - began == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(
+    ("reply", "last_seconds"), [(WAITING, 1.0), (LOST, 0.75)], ids=["advancing", "stalled"]
+)
+@in_virtual_time
+async def test_overdue_calls_have_slots_of_their_own_and_wait_for_them_while_the_line_advances(
+    reply, last_seconds
+):
+    queues = Queues()
+    queues.replies[1] = [reply]
+    await occupy_slots(queues)
+
+    async def wait(timeout):
+        began = now()
+        assert not await Reservation(queues.client).wait(footprint_of(ONE_KEY), timeout, total_timeout=timeout)
+        return now() - began
+
+    ahead = asyncio.gather(*(wait(20) for _ in range(MAX_RESERVATIONS_PER_KEY)))
+    await asyncio.sleep(10.1)
+    assert len(contenders(queues)) == 2 * MAX_RESERVATIONS_PER_KEY
+    assert await wait(1) == pytest.approx(last_seconds)
+    assert await ahead == pytest.approx([15] * MAX_RESERVATIONS_PER_KEY)
+
+
+@pytest.mark.parametrize(("is_lifo", "expected"), [(False, [0, 1, 2]), (True, [2, 1, 0])])
+@pytest.mark.parametrize("is_cancelled_first", [True, False])
+@in_virtual_time
+async def test_a_slot_passes_on_in_order_and_past_cancelled_waiters(is_lifo, expected, is_cancelled_first):
+    pollers, order = Pollers(1, is_lifo), []
+
+    async def use_slot(number):
+        await pollers.acquire(LONG, inf)
+        order.append(number)
+        pollers.release()
+
+    await pollers.acquire(LONG, inf)
+    first, *others, last = (asyncio.create_task(use_slot(number)) for number in range(-1, 4))
+    await asyncio.sleep(1)
+    steps = [first.cancel, last.cancel, pollers.release]
+    for step in steps if is_cancelled_first else reversed(steps):
+        step()
+    await asyncio.gather(*others)
+    assert order == expected and not pollers.is_full
+
+
+@pytest.mark.parametrize(("replies", "has_polled"), [([FREE, FREE], True), ([WAITING, DROPPED], False)])
+@in_virtual_time
+async def test_turns_show_that_the_line_advances_but_joining_and_being_dropped_do_not(replies, has_polled):
+    queues, callers = Queues(), 20 * MAX_RESERVATIONS_PER_KEY
+    first, second = ([reply] * MAX_RESERVATIONS_PER_KEY for reply in replies)
+    queues.replies[1] = (first + second) * callers
+    ahead = asyncio.gather(*(queues.reserve(BOTH, timeout=LONG) for _ in range(callers)))
+    await asyncio.sleep(RTT / 2)
+    await Reservation(queues.client).wait(footprint_of(BOTH), 10 * RTT, total_timeout=inf)
+    await ahead
+    assert len(contenders(queues)) == callers + has_polled
+
+
+@pytest.mark.parametrize(("total_timeout", "seconds"), [(inf, 0.15 + 0.1), (0.32, 0.15 + 0.17 / 2)])
+@in_virtual_time
+async def test_the_time_for_polling_begins_with_the_slot_but_ends_within_the_total(total_timeout, seconds):
+    queues = Queues()
+    queues.replies[1] = [WAITING]
+    first, *_ = await occupy_slots(queues)
+    began = now()
+    asyncio.get_running_loop().call_later(0.15, first.cancel)
+    assert not await Reservation(queues.client).wait(footprint_of(ONE_KEY), 0.2, total_timeout=total_timeout)
+    assert now() - began == pytest.approx(seconds)
+
+
+@in_virtual_time
+async def test_closing_the_clerk_ends_the_waits_inside_it_at_once():
+    queues = Queues()
+    queues.replies[1] = [LOST]
+    asyncio.get_running_loop().call_later(1, queues.client.close)
+    waited = await asyncio.gather(*(queues.reserve(ONE_KEY) for _ in range(3 * MAX_RESERVATIONS_PER_KEY)))
+    assert now() == 1 and not any(reservation.has_turn for reservation in waited)
+
+
+@pytest.mark.parametrize(("seconds", "ticket"), [(TURN_SECONDS / 2, 1), (2 * TURN_SECONDS, NO_TICKET)])
+@in_virtual_time
+async def test_after_a_slow_attempt_without_a_turn_a_transaction_queues_as_a_newcomer(seconds, ticket):
+    queues = Queues()
+    queues.replies[1] = [DROPPED, FREE]
+    reservation = await queues.reserve(ONE_KEY)
+    await asyncio.sleep(seconds)
+    assert await reservation.wait(footprint_of(ONE_KEY), 10)
+    assert queues.polls[-1].request.ticket == ticket

@@ -1,0 +1,1 @@
+"""The tests of the clerk's routing, batching, lanes and retries."""

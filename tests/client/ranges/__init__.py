@@ -1,0 +1,1 @@
+"""The tests of scans, counts and listings across shards."""

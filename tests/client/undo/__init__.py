@@ -1,0 +1,1 @@
+"""The tests of `undo`, and of the history that it reads."""

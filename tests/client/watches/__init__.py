@@ -1,0 +1,1 @@
+"""The tests of watches, and of the mirrors that they keep current."""

@@ -1,0 +1,1 @@
+"""The tests of `load` and `dump`, and of their file formats."""

@@ -1,0 +1,1 @@
+"""The tests of local clusters: `up`, `down`, and the processes that they manage."""

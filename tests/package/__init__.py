@@ -1,0 +1,1 @@
+"""The tests of the built package, and of the pytest fixtures that it offers."""

@@ -1,0 +1,1 @@
+"""The tests of one server process: its listeners, its limits and its files."""

@@ -1,0 +1,1 @@
+"""The tests of the detection and the repair of corruption."""

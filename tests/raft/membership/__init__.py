@@ -1,0 +1,1 @@
+"""The tests of membership changes, disks' incarnations and forced recovery."""

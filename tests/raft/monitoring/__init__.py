@@ -1,0 +1,1 @@
+"""The tests of what a replica reports about itself and its followers."""

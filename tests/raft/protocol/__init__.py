@@ -1,0 +1,1 @@
+"""The tests of the Raft core, without a driver."""

@@ -1,0 +1,1 @@
+"""The tests of turns and reservations at a leader."""

@@ -1,0 +1,1 @@
+"""The tests of the read path: barriers, pages and slices."""

@@ -1,0 +1,1 @@
+"""The tests of a group that has been recovered from one replica."""

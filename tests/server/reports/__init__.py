@@ -1,0 +1,1 @@
+"""The tests of what a group reports about its shards and its load."""

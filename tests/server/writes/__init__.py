@@ -1,0 +1,1 @@
+"""The tests of the write path: admission, group commit and throttles."""
