@@ -5,7 +5,7 @@ Begin with `replica.py`, the API that groups and controllers use. A proposed com
     replica.py      stamps the command with the time, and waits for its reply
     protocol/       the algorithm as a pure core, which appends the command to its log in memory
     node.py         drives the core: feeds in ticks and messages, and persists and sends what comes out
-    wal.py          syncs the entry to the write-ahead log, with `disk.py` and `file_permissions.py`
+    wal.py          syncs the entry to the write-ahead log, with `disk.py`
     transport.py    meanwhile sends it to the followers; `bypass.py` lets heartbeats overtake a large message,
                     and `piggyback.py` adds the version of the users to each batch
     applier.py      once a majority has synced it, passes it to the state machine (`machine.py`) for the reply
@@ -25,4 +25,6 @@ The other folders keep a group running over time:
     leadership/     moves leadership to a suitable replica
     quiet_groups/   expires sessions and bounds the log while few writes arrive
     relay/          calls other groups through a third replica, if a link is broken
+
+It may import `raft/` and `wire/`.
 """

@@ -15,21 +15,11 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+CLIENT_API = ("clerk", "single_keys", "keys", "namespaces", "queues", "snapshots", "transactions", "undo")
 MADE = {
-    "client/_async/namespaces.py": "client/_sync/namespaces.py",
-    "client/_async/keys.py": "client/_sync/keys.py",
-    "client/_async/single_keys.py": "client/_sync/single_keys.py",
-    "client/_async/queues.py": "client/_sync/queues.py",
-    "client/_async/clerk.py": "client/_sync/clerk.py",
-    "client/_async/snapshots.py": "client/_sync/snapshots.py",
-    "client/_async/transactions.py": "client/_sync/transactions.py",
-    "client/_async/undo.py": "client/_sync/undo.py",
+    **{f"client/_async/{name}.py": f"client/_sync/{name}.py" for name in CLIENT_API},
     "shardkv/admin/api/async_admin.py": "shardkv/admin/api/blocking_admin.py",
 }
-
-
-def _module(path: str) -> str:
-    return "shardkv." + path.removeprefix("shardkv/").removesuffix(".py").replace("/", ".")
 
 
 WORDS = (
@@ -43,8 +33,6 @@ WORDS = (
     (r"\bOpening\[(Async\w+(?:\[[\w, ]+\])?)\]", r"\1"),
     (r"\bOpening\(", "call("),
     (r"\b_async\b", "_sync"),
-    # A blocking module imports the blocking twin of each module that has one.
-    *((rf"from {_module(source)} import", f"from {_module(made)} import") for source, made in MADE.items()),
     (r"import asyncio\n", "import threading\nimport time\n"),
     (r"asyncio\.sleep", "time.sleep"),
     (r"asyncio\.Lock", "threading.Lock"),

@@ -30,4 +30,6 @@ These add their own state to the same state machine:
     nodes/          decides which machine runs which replica, and replaces lost replicas
     access/         stores users and quotas
     recovery/       handles the loss of all disks of the controllers or of a group
+
+It may import `raft/`, `shardctrler/` and `wire/`.
 """

@@ -3,23 +3,28 @@
 Begin with `conftest.py`, whose fixtures and settings apply to every test. It fails a test that starts a process
 without a mark such as `processes`. `docs/testing.md` explains the marks, and which test suits which change.
 
-Most folders test the package of the same name:
+Most folders, and the folders in them, test the package of the same name:
 
     wire/, raft/                the protocols between processes, and consensus
     storage/, state/, server/   a group's storage engine, state machine and services
     shardctrler/, node/         the controllers, and the supervisor of a machine
     client/, cli/               the clerks and the command line
-    backup/, observe/           backups and monitoring
+    admin/, local/, process/    the administrative operations, local clusters, and one server process
+    access/, gateway/           logins and permissions, and the gRPC front end
+    backup/, interchange/       backups, and the formats of `load` and `dump`
+    observe/                    monitoring and the web page
     resp/, http/, celery/       the Redis proxy, the HTTP proxy, and Celery's broker and result backend
     proxy/                      what the two proxies share
     otel/                       the tracing of the clerk's calls
-    verify/                     the checked load of `shardkv verify`
+    benchmark/, verify/         the loads of `shardkv bench` and `shardkv verify`
+    bench/                      the benchmarks of this repository
 
 The others span several packages:
 
     sim/          the deterministic simulator, which most other folders use
     check/        the checkers of histories, and the rules of the source's layout
-    cluster/      whole clusters, and the gRPC API
+    cluster/      whole clusters
+    package/      the built wheel, and the pytest fixtures that it offers
     compat/       earlier releases and their data
     aging/        what grows with the age of a cluster, and not with its data
     limits/       both sides of each limit that the manual states

@@ -7,4 +7,6 @@
 - `kv/`: the binary formats of key-value requests: frames, transactions, TTLs and watches.
 - `util/`: small utilities that the client and the servers share.
 - `status.py` and `brief_status.py`: the fields of a replica's status.
+
+It may import `wire/`.
 """

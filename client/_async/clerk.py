@@ -31,14 +31,14 @@ from shardkv.client._async.undo import AsyncUndo
 
 # Each part inherits from the parts that it calls, so it must stand before them here.
 class AsyncShardClerk(
-    AsyncNamespaces,  # `_async/namespaces.py`: namespace, a typed view of all the calls below.
-    AsyncQueues,  # `_async/queues.py`: queue.
+    AsyncNamespaces,  # `namespaces.py`: namespace, a typed view of all the calls below.
+    AsyncQueues,  # `queues.py`: queue.
     AsyncKeys,  # `keys.py`: scan, count, delete_range, multi_get, pop, batch, watch, lock and others.
-    AsyncUndo,  # `_async/undo.py`: undo.
-    AsyncTransactions,  # `_async/transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
-    AsyncSnapshots,  # `_async/snapshots.py`: snapshot.
+    AsyncUndo,  # `undo.py`: undo.
+    AsyncTransactions,  # `transactions.py`: atomic, transaction, transact, read_atomic, settle and others.
+    AsyncSnapshots,  # `snapshots.py`: snapshot.
     AsyncSingleKeys,  # `single_keys.py`: get, put, delete, cas, incr and the other calls on one key.
-    AsyncDriver,  # `_async/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
+    AsyncDriver,  # `driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):
     """The client of a shardkv cluster. It binds to each event loop that uses it.
 

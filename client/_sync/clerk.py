@@ -33,14 +33,14 @@ from shardkv.client._sync.undo import Undo
 
 # Each part inherits from the parts that it calls, so it must stand before them here.
 class ShardClerk(
-    Namespaces,  # `_sync/namespaces.py`: namespace, a typed view of all the calls below.
-    Queues,  # `_sync/queues.py`: queue.
+    Namespaces,  # `namespaces.py`: namespace, a typed view of all the calls below.
+    Queues,  # `queues.py`: queue.
     Keys,  # `keys.py`: scan, count, delete_range, multi_get, pop, batch, watch, lock and others.
-    Undo,  # `_sync/undo.py`: undo.
-    Transactions,  # `_sync/transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
-    Snapshots,  # `_sync/snapshots.py`: snapshot.
+    Undo,  # `undo.py`: undo.
+    Transactions,  # `transactions.py`: atomic, transaction, transact, read_atomic, settle and others.
+    Snapshots,  # `snapshots.py`: snapshot.
     SingleKeys,  # `single_keys.py`: get, put, delete, cas, incr and the other calls on one key.
-    Driver,  # `_sync/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
+    Driver,  # `driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):
     """The blocking client of a shardkv cluster. Any number of threads may share it.
 

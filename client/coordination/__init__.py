@@ -9,4 +9,6 @@ A caller that wants one passes these files in order:
     renewals.py         the one timer that renews all leases, and the claims on jobs
 
 `reentry.py` serves only the detection of nested transactions (`txn/blocks.py`).
+
+It may import `client/`, `shardctrler/` and `wire/`.
 """

@@ -12,4 +12,6 @@ Begin with `clerk_core.py`. An operation passes these files in order:
     deadlines.py        times it out
 
 `runtime/` deals with threads, interruptions and forks.
+
+It may import `client/core/`, `client/errors.py`, `raft/`, `shardctrler/` and `wire/`.
 """

@@ -1,9 +1,8 @@
 """Work queues, which clients build from ordinary keys with conditional transactions.
 
-Begin with `keys.py`, which has the layout in keys. `claims.py` has the safety argument. A job passes these
-files in order:
+Begin with `keys.py`, which has the layout in keys. `claims.py` has the safety argument. The calls are in
+`client/_async/queues.py`, and a job then passes these files in order:
 
-    _async/queues.py              `AsyncQueue`, whose `put` writes the job's key
     clock.py            gives the job its due time and its id
     search.py           finds free jobs at the head of the queue, or waits for one
     worker.py           claims them in one optimistic transaction
@@ -14,9 +13,11 @@ The other files support them:
 
     store.py            the reads and transactions, on the event loop of the clerk's core
     workers.py          keeps one worker for each process and event loop
-    shared_scans.py    lets the concurrent calls of a worker share a scan
-    claim_line.py      lets the workers of a crowded queue take turns to claim jobs
+    shared_scans.py     lets the concurrent calls of a worker share a scan
+    claim_line.py       lets the workers of a crowded queue take turns to claim jobs
     turns.py            lets idle workers take turns to watch the queue
     inventory.py        counts or purges a whole queue
     options.py          the settings and the tuning values
+
+It may import `client/` and `wire/`.
 """

@@ -1,1 +1,4 @@
-"""The clerk's side of read snapshots. `_async/snapshots.py` has the calls; the other files take snapshots and read them."""
+"""Takes read snapshots, and reads them. The calls are in `client/_async/snapshots.py`.
+
+It may import `client/`, `shardctrler/` and `wire/`.
+"""

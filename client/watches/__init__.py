@@ -8,4 +8,6 @@ A change passes these files on its way from a group to the program:
     api.py              the iterators that `watch` returns
 
 A watch outlasts any outage, so `outages.py` logs when one begins and ends.
+
+It may import `client/`, `shardctrler/` and `wire/`.
 """

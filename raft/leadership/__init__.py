@@ -2,4 +2,6 @@
 
 preference.py               returns leadership to the replica that the operator chose
 certificate_monitor.py      keeps it from a replica to which clients cannot connect
+
+It may import `raft/` and `wire/`.
 """

@@ -6,4 +6,6 @@ readiness.py        says whether the group can count on a replica
 stall.py            lets a follower notice that it makes no progress
 log_progress.py     measures the delay that followers add to a commit
 disk_monitor.py     polls the free space
+
+It may import `raft/` and `wire/`.
 """

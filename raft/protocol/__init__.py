@@ -21,4 +21,6 @@ These files go beyond the thesis:
 - `fitness.py` moves the leadership away from a replica with a full disk or an expired certificate, and
   `pace.py` from a slow one, by the measurements of `replica_waits.py`.
 - `clock.py` is the group's replicated clock.
+
+It may import `raft/errors.py` and `wire/`.
 """

@@ -11,4 +11,6 @@ A node's supervisor has no group, so its heartbeats take only the second kind of
 
 No leadership moves. A transfer would interrupt writes, would fight with the planner's choice of leaders, and
 could not find a leader at all if each replica lacks a different link.
+
+It may import `raft/` and `wire/`.
 """

@@ -1,1 +1,4 @@
-"""The controller's replicated access control data: users, permissions and quotas."""
+"""The controller's replicated access control data: users, permissions and quotas.
+
+It may import `raft/`, `shardctrler/` and `wire/`.
+"""

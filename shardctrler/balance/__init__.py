@@ -22,4 +22,6 @@ so that the limits survive a change of leader. The rules consult these files:
     move_limits.py      how many moves a group or machine may take part in
 
 `options.py` has the tuning values, and `modes.py` the modes. `heat.py` turns the reports into the heat map.
+
+It may import `raft/`, `shardctrler/` and `wire/`.
 """

@@ -11,4 +11,6 @@ If a shard's owner does not say where the data is, clerks look for it themselves
 
     shard_search.py         asks the groups that may serve a shard, with a backoff
     previous_owners.py      finds those groups in the history of the map
+
+It may import `raft/`, `shardctrler/` and `wire/`.
 """

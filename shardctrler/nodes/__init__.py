@@ -25,4 +25,6 @@ The failure detector gets further observations from these:
 `client.py` has the calls of `shardkv admin node`, and `names.py` finds the node that an operator means.
 `lines.py` has the texts in which the planner says what it does, and `problems.py` gives those about nodes their
 kinds. `shortages.py` finds the groups with too few voters, and `options.py` has the tuning values.
+
+It may import `raft/`, `shardctrler/` and `wire/`.
 """

@@ -1,1 +1,4 @@
-"""Recovery after the controllers lost their state, or a group lost its data."""
+"""Recovery after the controllers lost their state, or a group lost its data.
+
+It may import `raft/`, `shardctrler/` and `wire/`.
+"""

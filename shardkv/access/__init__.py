@@ -23,4 +23,6 @@ These files report the outcome:
     repetitions.py      summarizes logins that keep repeating
 
 The controllers store the users and the quotas (`shardctrler/access/`).
+
+It may import `raft/`, `shardctrler/` and `wire/`.
 """

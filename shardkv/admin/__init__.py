@@ -10,4 +10,6 @@ controllers and to every replica. It returns a result, or raises an error that `
     data/       imports, retained changes and undecided transactions
     local/      the steps of `up` and `down`
     api/        `ShardAdmin` and `AsyncShardAdmin`
+
+It may import `backup/`, `client/`, `local/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
 """

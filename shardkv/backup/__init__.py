@@ -12,7 +12,7 @@ Begin with `manifest.py`, and then read `creation/create.py`. These files are sh
     known_levels.py     rejects data whose feature level is too new
     release_0_1.py      converts the formats of release 0.1
 
-Within this package, a folder imports only those files, and the folders that are listed before it:
+The folders build on each other in this order:
 
     stores/             the directory or S3 bucket that holds the objects, and their encryption
     history/            the format of the archive, and what it shows about the cluster's past
@@ -20,4 +20,6 @@ Within this package, a folder imports only those files, and the folders that are
     archiving/          the archiver, which writes the archive
     creation/           makes a backup, once or on a schedule
     restoring/          restores a cluster, or puts keys back
+
+It may import `observe/`, `raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

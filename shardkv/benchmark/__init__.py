@@ -1,1 +1,4 @@
-"""The load generator of `shardkv bench`."""
+"""The load generator of `shardkv bench`.
+
+It may import `client/`, `shardctrler/` and `wire/`.
+"""

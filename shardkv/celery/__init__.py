@@ -27,6 +27,8 @@ keys that this package writes. A task passes these files in order:
 
 `outages.py` repeats calls while the cluster is down, and `options.py` has the settings. `internals.py` has all
 uses of Celery's and kombu's internals.
+
+It may import `shardkv/__init__.py` and `wire/`.
 """
 
 from __future__ import annotations

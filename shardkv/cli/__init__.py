@@ -14,4 +14,6 @@ for `admin …` in `admin_group.py`. Each subject has a folder, and what two sub
     backups/    backups, the archiver and restores
     access/     certificates, users and quotas
     measure/    the loads `bench` and `verify`
+
+It may import `admin/`, `cli/shared/` and `wire/`.
 """

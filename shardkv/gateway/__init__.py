@@ -10,8 +10,8 @@ Begin with `service.py`, the service `KV`. A call passes these files in order:
     forwarding.py        sends them to another replica, as a clerk would; `bulk_frames.py` has the large ones
     errors.py            turns a failure into a status code, a message and trailing metadata
 
-`transactions.py` serves the call `Txn`, and `snapshots.py` the read snapshots. A process has no permissions for
-keys, so it calls other replicas in the name of its caller:
+`transactions.py` serves the call `Txn`, with `idempotent.py`, and `snapshots.py` the read snapshots. A process
+has no permissions for keys, so it calls other replicas in the name of its caller:
 
     principal.py         the caller for which the process acts
     logins.py            keeps the clients of each login in a pool
@@ -22,6 +22,8 @@ The other services:
 
     controller.py        the service `Controller`, with the handlers of `controller_handlers.py`
     controller_proxy.py  forwards that service from a group's replica to the controllers
-    issue_time.py       supplies the controllers' time to an admin request that has none
+    issue_time.py        supplies the controllers' time to an admin request that has none
     health.py            health checks and reflection
+
+It may import `access/`, `client/`, `raft/`, `server/`, `shardctrler/`, `state/` and `wire/`.
 """

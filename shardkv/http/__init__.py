@@ -14,4 +14,6 @@ All these routes call that service, so this package has no rule about permission
 `sliced_response.py` writes its large replies and its streams.
 `errors.py` turns its errors into responses, `metrics.py` counts the requests, and `openapi.json` describes the
 API. The listener and the check of logins are in `shardkv/proxy/`.
+
+It may import `access/`, `client/`, `gateway/`, `proxy/`, `shardctrler/` and `wire/`.
 """

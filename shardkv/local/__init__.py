@@ -1,7 +1,7 @@
 """The local cluster of `shardkv up`, whose processes all run on this machine.
 
 `up` plans the cluster, and starts each replica as a child process that runs `shardkv serve`. Begin with
-`cluster.py`. Of the other layers, this package imports only `observe/` and `process/`.
+`cluster.py`.
 
     cluster.py          plans, starts and stops the processes
     manifest.py         reads and writes the plan, also after its directory was moved
@@ -14,4 +14,6 @@
     lost_disks.py       finds the replicas that have lost their data, and explains the repair
     watchdog.py         kills a throwaway cluster once its owner has ended
     errors.py           the errors of all these files
+
+It may import `observe/`, `process/`, `shardctrler/` and `wire/`.
 """

@@ -21,4 +21,6 @@ After `shardkv recover`, a machine that returns must stop its old replicas:
     abandonment.py      the protocol, and its safety argument
     witness.py          the side of the nodes that know of the recovery
     notice_port.py      the transport, which needs no login
+
+It may import `access/`, `observe/`, `process/`, `raft/`, `shardctrler/` and `wire/`.
 """

@@ -3,11 +3,12 @@
 Each process reports its status on request. `collecting/` gathers those statuses into an *overview* of the
 cluster, and `diagnosing/` derives the problems and the advice that `status`, `top` and the web page show.
 
-Begin with `collecting/overview.py`, and then read `diagnosing/diagnosis.py`. Of the folders, each imports
-only those that are listed before it:
+Begin with `collecting/overview.py`, and then read `diagnosing/diagnosis.py`. The folders build on each other:
 
     symptoms/       the problems that the statuses of one process or one group show
     collecting/     requests the statuses, and builds the overview
     diagnosing/     the problems of the whole cluster, and what to do about them
     exporting/      a process's own metrics, health checks and log
+
+It may import no other folder.
 """

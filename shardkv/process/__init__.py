@@ -3,7 +3,7 @@
 `shardkv serve` passes its options to `serving/run.py`, which checks the data directory, opens the replica, and
 serves. Begin with that file.
 
-The folders make up a server. Within this package, each imports only the files at its top, and earlier folders:
+The folders make up a server. They build on each other in this order:
 
     directory/          the files beside a replica's log, such as its identity
     cluster_wide/       the work for which a controller calls the other processes
@@ -17,4 +17,6 @@ These files are shared by servers and by the code that starts them:
     file_names.py       the names of the files in a data directory
     secret_file.py      reads and writes the cluster's secrets
     certificates.py     the certificate authority
+
+It may import `raft/`, `shardctrler/` and `wire/`.
 """

@@ -10,4 +10,6 @@ all permissions and quotas. It keeps nothing on disk, and any number of proxies 
     probe.py        asks the cluster whether it accepts a login, or the proxy itself
     audit.py        records logins and denials with the callers' addresses
     monitoring.py   the common metrics, and the port that serves them
+
+It may import `access/`, `client/`, `observe/`, `shardctrler/` and `wire/`.
 """

@@ -15,8 +15,8 @@ Several commands may run together:
     pipeline.py       batches pipelined commands, so that other clients still observe them in order
     mixed_batch.py    runs pipelined commands of different kinds in one transaction
     multi.py          MULTI and EXEC
-    watched_keys.py  WATCH, and what EXEC expects of the watched keys
-    key_queues.py    runs the commands that wait for one contended key in one transaction
+    watched_keys.py   WATCH, and what EXEC expects of the watched keys
+    key_queues.py     runs the commands that wait for one contended key in one transaction
     transaction.py    runs commands inside an optimistic transaction
     blocked_keys.py   finds the locked keys that would hold up a commit of several commands
     read_window.py    bounds what a transaction of many commands reads
@@ -24,6 +24,8 @@ Several commands may run together:
 
 `deadlines.py` says how long a command may take, `stopping.py` how the proxy stops without losing a reply, and
 `info.py` builds the reply to INFO.
+
+It may import `client/`, `proxy/`, `resp/`, `shardctrler/` and `wire/`.
 """
 
 PREFIX = "redis/"  # The default prefix of all keys. The number of the database follows it.

@@ -11,7 +11,7 @@ The calls of clients:
     throttle.py               slows the writers that cause more background work than gets done
     watching.py               watches, with `confirmations.py`; `history.py` serves pages of the change log
     snapshots/                read snapshots
-    lock_queues.py            the queues of those who wait for a lock
+    contention/               the queues for locks and for contended keys
 
 The work in the background:
 
@@ -34,4 +34,6 @@ The calls of operators and controllers:
     archive_retention.py      keeps the entries that an archiver has not copied yet
     restore.py                proposes the steps of a restore
     holdings.py               lists the shards, so that the controllers can rebuild the map
+
+It may import `raft/`, `server/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

@@ -32,4 +32,6 @@ These files change no replicated state:
     read_sets.py        predicts what a frame will read, for prefetching
     digests.py          hashes the state, to compare replicas and backups
     table_sizing.py     chooses the size of the tables of a migration or a restore
+
+It may import `raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

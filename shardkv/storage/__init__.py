@@ -18,4 +18,6 @@ together with the applied index. Nothing is durable before a flush, because the 
                     `checksum_updater.py` hashes the new files.
 
 `scratch_database.py` is the temporary database in which a restore rebuilds its groups.
+
+It may import `raft/` and `wire/`.
 """

@@ -29,6 +29,8 @@ while its leader is; with `replicas=3`, it elects another.
 
 If the test process ends without stopping its cluster, even by SIGKILL, the servers are killed and the temporary
 directory is deleted. Only a cluster that was started with `up` instead of `with` outlives a normal exit.
+
+It may import `admin/`, `client/`, `local/`, `process/` and `wire/`.
 """
 
 from shardkv.testing.cluster import SHARDKV as SHARDKV

@@ -388,7 +388,7 @@ def test_the_listed_end_is_restored_and_the_time_used_is_printed(groups, monkeyp
     commit_without_the_vote_of_group_1(groups)
     monkeypatch.setattr(asyncio, "to_thread", inline)
     for module in ("backup", "restore"):
-        monkeypatch.setattr(f"shardkv.cli.commands.{module}.open_given_store", lambda *_: groups.store)
+        monkeypatch.setattr(f"shardkv.cli.backups.{module}.open_given_store", lambda *_: groups.store)
     used = format_time(LATER + END - 21)
 
     @in_world(groups=(1,), shards=1, replicas=1, controllers=1)

@@ -108,7 +108,7 @@ def simulate(monkeypatch):
     store = InMemory()
     monkeypatch.setattr(asyncio, "to_thread", inline)
     for command in ("backup", "restore"):
-        monkeypatch.setattr(f"shardkv.cli.commands.{command}.open_given_store", lambda *_: store)
+        monkeypatch.setattr(f"shardkv.cli.backups.{command}.open_given_store", lambda *_: store)
 
     def run(scenario, groups=(1, 2), replicas=1):
         @in_world(groups=groups, shards=len(groups), replicas=replicas, controllers=1)

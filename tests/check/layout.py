@@ -4,7 +4,7 @@
 each rule detects them.
 
 The packages, from the lowest to the highest, are wire, raft, shardctrler, client, shardkv and bench. A package
-may import only from lower ones.
+may import only from lower ones. Within that order, the `__init__.py` of each folder says what it may import.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import ast
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+from posixpath import dirname
 
 import shardkv
 from shardkv.shardctrler import features as controller_features
@@ -20,95 +22,15 @@ from shardkv.wire.calls import METHODS
 from shardkv.wire.kv import features
 from shardkv.wire.kv.features import Feature
 from tests.check.pages import PAGES
-from tests.check.sources import MOUNTED, PACKAGES, Import, Source, dotted
+from tests.check.sources import MOUNTED, PACKAGES, ROOT, Import, Source, dotted
 
-# The layers of `shardkv/`, lowest first, each with the lower ones that it may import.
-LAYERS: dict[str, set[str]] = {
-    "storage": set(),
-    "state": {"storage"},
-    "server": {"storage", "state"},
-    "access": set(),
-    "observe": {"storage", "state", "server"},
-    "web": {"observe"},
-    "gateway": {"state", "server", "access"},
-    "process": {"storage", "state", "server", "access", "observe", "web", "gateway"},
-    "local": {"observe", "process"},
-    "node": {"access", "observe", "process"},
-    "proxy": {"access", "observe"},
-    "resp": {"proxy"},
-    "http": {"access", "gateway", "proxy"},
-    "celery": set(),
-    "otel": set(),
-    "benchmark": set(),
-    "verify": set(),
-    "interchange": set(),
-    "backup": {"storage", "state", "observe"},
-    "admin": {"storage", "state", "server", "observe", "process", "local", "node", "interchange", "backup"},
-    "testing": {"process", "local", "admin"},
-    "cli": {
-        "storage",
-        "state",
-        "server",
-        "observe",
-        "process",
-        "local",
-        "node",
-        "proxy",
-        "resp",
-        "http",
-        "benchmark",
-        "verify",
-        "interchange",
-        "backup",
-        "admin",
-    },
-}
-# The folders of three layers, lowest first. A folder may import the files at the top of its layer, and the
-# lower folders. The files at the top import no folder.
-FOLDERS = {
-    "backup": ("stores", "history", "retention", "archiving", "creation", "restoring"),
-    "observe": ("symptoms", "collecting", "diagnosing", "exporting"),
-    "process": ("directory", "cluster_wide", "serving"),
-}
-# The clerk's core, which imports no other file of `client/`. The features are built on it. Of transactions, it
-# has the commit protocol, because only the dispatcher finds out whether a transaction spans several groups.
-CLERK_CORE = (
-    *(
-        "client/core/clerk_core.py",
-        "client/core/deadlines.py",
-        "client/core/operation_table.py",
-        "client/core/operations.py",
-    ),
-    *("client/core/orphans.py", "client/core/span_index.py"),
-    *("client/errors.py", "client/core/limits.py", "client/core/pipelining.py", "client/core/requests.py"),
-    *("client/core/runtime/", "client/core/transport/"),
-    *("client/core/commit/coordinator.py", "client/core/commit/covers.py", "client/core/commit/part_sizes.py"),
-    *("client/core/commit/participants.py", "client/core/commit/turns.py", "client/core/commit/pollers.py"),
-)
-# These files belong to no layer. Only clients may import them, and `shardkv` itself imports the client lazily.
+# These files belong to no layer. `shardkv` itself imports the client lazily.
 OUTSIDE_LAYERS = {
     "shardkv/__init__.py",
     "shardkv/__main__.py",
     "shardkv/frames.py",
     "shardkv/kombu_plugin.py",
 }
-# These parts of `shardkv` are clients themselves.
-CLIENTS = (
-    "shardkv/admin/",
-    "shardkv/celery/",
-    "shardkv/cli/",
-    "shardkv/benchmark/",
-    "shardkv/verify/",
-    "shardkv/backup/",
-    "shardkv/gateway/",
-    "shardkv/http/",
-    "shardkv/otel/",
-    "shardkv/proxy/",
-    "shardkv/resp/",
-    "shardkv/testing/",
-    *sorted(OUTSIDE_LAYERS),
-    "bench/",
-)
 # Only this file may use more of Celery, kombu and billiard than the documented interfaces below.
 CELERY_INTERNALS = "shardkv/celery/internals.py"
 CELERY_INTERFACES = {
@@ -370,42 +292,38 @@ def _layer_violations(source: Source, found: Import) -> Iterator[str]:
         and file not in PROTOCOL_TYPES
     ):
         yield f"only raft/ may import {file}"
-    if source.package == "shardkv" and not source.name.startswith(CLIENTS):
-        if found.top == "client" or file in OUTSIDE_LAYERS:
-            yield f"a server must not import the client's {file}"
-    layer = file.split("/")[1] if file.startswith("shardkv/") and file.count("/") > 1 else ""
-    if source.layer and layer and layer != source.layer and layer not in LAYERS.get(source.layer, set()):
-        yield f"{source.layer} must not import {layer} ({file})"
+
+
+@cache
+def allowed_imports(folder: str) -> tuple[str, ...] | None:
+    """The paths in the sentence "It may import …" of the folder's docstring, or None if it has none.
+
+    They name a folder with all below it, one file, or with `*.py` the files at the top of a folder.
+    """
+    init = ROOT / folder / "__init__.py"
+    docstring = ast.get_docstring(ast.parse(init.read_text())) if init.exists() else None
+    _, found, sentence = (docstring or "").rpartition("It may import ")
+    paths = re.findall(r"`(\S+)`", sentence)
+    return (
+        tuple(path if path.split("/")[0] in PACKAGES else f"shardkv/{path}" for path in paths)
+        if found
+        else None
+    )
 
 
 def imports_respect_folders(source: Source) -> Iterator[str]:
-    if source.layer not in FOLDERS:
+    folder = dirname(source.name)
+    if source.package == "bench" or folder == "shardkv":
         return
-    order = ("", *FOLDERS[source.layer])
-    own = _folder_of(source.name)
-    if own not in order:
-        yield "add the new folder to FOLDERS in tests/check/layout.py, and to the packages in pyproject.toml"
-        return
-    allowed = order[: order.index(own) + 1]
-    for found in source.imports:
-        if found.file.startswith(f"shardkv/{source.layer}/") and _folder_of(found.file) not in allowed:
-            yield f"{found.file} is in a higher folder: see FOLDERS in tests/check/layout.py"
-
-
-def _folder_of(file: str) -> str:
-    """The folder of a file within its layer, or empty for a file at the top of the layer."""
-    _package, _layer, *folders, _name = file.split("/")
-    return "/".join(folders)
-
-
-def clerk_core_knows_no_feature(source: Source) -> Iterator[str]:
-    if not source.name.startswith(CLERK_CORE):
+    allowed = allowed_imports(folder)
+    if allowed is None:
+        yield f'end the docstring of {folder}/__init__.py with "It may import …", and add it to pyproject.toml'
         return
     for found in source.imports:
-        # The package `shardkv` offers the client's public names too.
-        is_client = found.top == "client" or found.file == "shardkv/__init__.py"
-        if is_client and not found.file.startswith(CLERK_CORE):
-            yield f"the clerk's core must not import {found.file}: build features in client/extended_core.py"
+        is_generated = dirname(found.file) == "shardkv" and "_pb2" in found.file
+        is_allowed = found.file.startswith(allowed) or f"{dirname(found.file)}/*.py" in allowed
+        if found.file and dirname(found.file) != folder and not (is_allowed or is_generated):
+            yield f"{folder}/__init__.py does not allow the import of {found.file}"
 
 
 def celery_stays_apart(source: Source) -> Iterator[str]:
@@ -436,16 +354,7 @@ def celery_internals_stay_in_one_file(source: Source) -> Iterator[str]:
             yield f"only {CELERY_INTERNALS} may use {ast.unparse(node)}"
 
 
-def commands_stay_apart(source: Source) -> Iterator[str]:
-    """A module of commands is no library. Only `LazyGroup` loads it, so that commands start quickly."""
-    for found in source.imports:
-        if found.file.startswith("shardkv/cli/commands/"):
-            yield f"move what is shared out of {found.file}: operations to admin/, options and output to cli/"
-
-
 def files_lie_in_known_folders(source: Source) -> Iterator[str]:
-    if source.layer and source.layer not in LAYERS:
-        yield "add the new folder to LAYERS in tests/check/layout.py, and to the packages in pyproject.toml"
     if source.package == "shardkv" and not source.layer and source.name not in OUTSIDE_LAYERS:
         yield "move the file into one of the layers of shardkv/"
 
@@ -699,7 +608,7 @@ def server_files_stay_short(source: Source) -> Iterator[str]:
 
 
 def modules_ask_only_for_their_own_logger(source: Source) -> Iterator[str]:
-    if source.name == "wire/security/client_expiry.py":  # It says why.
+    if source.name in ("wire/security/client_expiry.py", "client/core/transport/slow_calls.py"):  # See there.
         return
     for node in source.tree.body:
         if isinstance(node, ast.Assign) and dotted(node.targets[0]) in ("log", "logger"):
@@ -728,10 +637,8 @@ def every_file_has_a_docstring(source: Source) -> Iterator[str]:
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     imports_respect_layers,
     imports_respect_folders,
-    clerk_core_knows_no_feature,
     celery_stays_apart,
     celery_internals_stay_in_one_file,
-    commands_stay_apart,
     files_lie_in_known_folders,
     dependencies_stay_confined,
     pure_files_are_pure,

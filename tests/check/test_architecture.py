@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import tomllib
+from graphlib import TopologicalSorter
 
 import pytest
 
 from scripts import unasync
-from tests.check.layout import LAYERS, violations
+from tests.check.layout import allowed_imports, violations
 from tests.check.sources import ROOT, Source, find_import_cycle, sources
 
 FILES = {source.name: source for source in sources()}
@@ -24,11 +25,30 @@ def test_there_is_no_import_cycle() -> None:
     assert find_import_cycle(list(FILES.values())) == []
 
 
-def test_layers_import_only_lower_layers() -> None:
-    below: set[str] = set()
-    for layer, known in LAYERS.items():
-        assert known <= below, f"{layer} may import a layer above it"
-        below.add(layer)
+def test_no_folders_may_import_each_other() -> None:
+    """Only a folder and those inside it may."""
+    folders = {name.rpartition("/")[0] + "/" for name in FILES}
+    graph = {
+        folder: {
+            path
+            for path in allowed_imports(folder) or ()
+            if path in folders and not folder.startswith(path) and not path.startswith(folder)
+        }
+        for folder in folders
+    }
+    TopologicalSorter(graph).prepare()  # It raises CycleError.
+    assert "shardkv/storage/" in graph["shardkv/state/"]
+
+
+@pytest.mark.parametrize(
+    "folder", ["storage", "state", "server", "access", "observe", "web", "process", "node"]
+)
+def test_no_server_imports_the_client(folder: str) -> None:
+    """The gateway is a client itself, so a server's process loads one only through that."""
+    for name in FILES:
+        if name.startswith(f"shardkv/{folder}/") and name.endswith("/__init__.py"):
+            allowed = allowed_imports(name.rpartition("/")[0])
+            assert not [path for path in allowed if path.startswith(("client/", "shardkv/__init__"))]
 
 
 def test_the_wheel_has_every_folder() -> None:
@@ -64,11 +84,11 @@ PLANTED = [
         "imports_respect_layers",
     ),
     ("client/core/transport/batcher.py", "from shardkv.raft import replica", "imports_respect_layers"),
-    ("shardkv/storage/rocks.py", "from shardkv.server import group", "imports_respect_layers"),
-    ("shardkv/state/machine.py", "from shardkv.process.serving.run import serve", "imports_respect_layers"),
-    ("shardkv/server/group.py", "from shardkv.client import ShardClerk", "imports_respect_layers"),
-    ("shardkv/server/group.py", "from shardkv import ShardClerk", "imports_respect_layers"),
-    ("shardkv/state/codec.py", "from shardkv.testing import ThrowawayCluster", "imports_respect_layers"),
+    ("shardkv/storage/rocks.py", "from shardkv.server import group", "imports_respect_folders"),
+    ("shardkv/state/machine.py", "from shardkv.process.serving.run import serve", "imports_respect_folders"),
+    ("shardkv/server/group.py", "from shardkv.client import ShardClerk", "imports_respect_folders"),
+    ("shardkv/server/group.py", "from shardkv import ShardClerk", "imports_respect_folders"),
+    ("shardkv/state/codec.py", "from shardkv.testing import ThrowawayCluster", "imports_respect_folders"),
     ("shardkv/observe/exporting/metrics.py", "import bench.live", "imports_respect_layers"),
     ("shardkv/cli/run/up.py", "from tests.sim.world import World", "imports_respect_layers"),
     ("shardkv/cli/run/up.py", "from raft.replica import Replica", "imports_respect_layers"),
@@ -86,20 +106,20 @@ PLANTED = [
     (
         "client/core/clerk_core.py",
         "from shardkv.client.queues.clock import JobClock",
-        "clerk_core_knows_no_feature",
+        "imports_respect_folders",
     ),
     (
         "client/core/transport/router.py",
         "if TYPE_CHECKING:\n    from shardkv.client.watches.manager import WatchManager",
-        "clerk_core_knows_no_feature",
+        "imports_respect_folders",
     ),
-    ("client/core/deadlines.py", "from shardkv.client import extended_core", "clerk_core_knows_no_feature"),
+    ("client/core/deadlines.py", "from shardkv.client import extended_core", "imports_respect_folders"),
     (
         "client/core/commit/coordinator.py",
         "import shardkv.client._async.transactions",
-        "clerk_core_knows_no_feature",
+        "imports_respect_folders",
     ),
-    ("client/core/limits.py", "def late():\n    from shardkv import Lock", "clerk_core_knows_no_feature"),
+    ("client/core/limits.py", "def late():\n    from shardkv import Lock", "imports_respect_folders"),
     ("shardkv/celery/store.py", "from shardkv.client.core.clerk_core import ClerkCore", "celery_stays_apart"),
     ("shardkv/celery/store.py", "from shardkv.wire.kv.frames import PUT", "celery_stays_apart"),
     ("shardkv/celery/store.py", "from shardkv import testing", "celery_stays_apart"),
@@ -108,20 +128,20 @@ PLANTED = [
     ("shardkv/celery/store.py", "consumer.on_task_request = print", "celery_internals_stay_in_one_file"),
     ("shardkv/celery/store.py", "result._maybe_set_cache(meta)", "private_names_stay_in_their_file"),
     ("shardkv/testing/cluster.py", "from shardkv.celery import Backend", "celery_stays_apart"),
-    ("shardkv/cli/backups/archive.py", "from shardkv.cli.backups.backup import key", "commands_stay_apart"),
+    ("shardkv/cli/backups/archive.py", "from shardkv.cli.run.up import up", "imports_respect_folders"),
     (
         "shardkv/cli/run/up.py",
-        "def late():\n    from shardkv.cli.commands import data",
-        "commands_stay_apart",
+        "def late():\n    from shardkv.cli.data import keys",
+        "imports_respect_folders",
     ),
-    ("shardkv/cli/shared/session.py", "import shardkv.cli.data.keys", "commands_stay_apart"),
+    ("shardkv/cli/shared/session.py", "import shardkv.cli.data.keys", "imports_respect_folders"),
     ("shardkv/admin/backups/archiving.py", "from rich.progress import Progress", "dependencies_stay_confined"),
-    ("shardkv/extra/__init__.py", "", "files_lie_in_known_folders"),
+    ("shardkv/extra/__init__.py", "", "imports_respect_folders"),
     ("shardkv/helpers.py", "", "files_lie_in_known_folders"),
     ("shardkv/server/group.py", "import click", "dependencies_stay_confined"),
     ("shardkv/server/group.py", "import grpc", "dependencies_stay_confined"),
     ("shardkv/server/group.py", "from shardkv import kv_pb2_grpc", "dependencies_stay_confined"),
-    ("shardkv/server/group.py", "from shardkv.gateway.errors import abort", "imports_respect_layers"),
+    ("shardkv/server/group.py", "from shardkv.gateway.errors import abort", "imports_respect_folders"),
     ("raft/wal.py", "import rocksdict", "dependencies_stay_confined"),
     ("client/_async/clerk.py", "from grpc import aio", "dependencies_stay_confined"),
     ("wire/rpc/stream.py", "import requests", "dependencies_stay_confined"),

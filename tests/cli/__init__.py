@@ -1,4 +1,4 @@
-"""The tests of the command line, the built package, and the pytest fixtures for applications.
+"""The tests of the command line. Those at the top cover all commands, and each subject has a folder.
 
 Commands run against test doubles, a simulated cluster or real processes. Begin with `test_every_command.py`,
 which gives wrong input to every command, and finds new commands by itself.
@@ -7,6 +7,5 @@ which gives wrong input to every command, and finds new commands by itself.
     tests/sim/workloads/console.py   runs commands against a simulated cluster
     status_output.py                 runs `status` against a simulated cluster, and reads its output
     json_fields.py                   finds the fields of a command's JSON output, and those in its help
-    tests/helpers/refusals.py                checks a failed command's exit status and reason
-    package/conftest.py                      builds the package for the fixture `wheel`
+    tests/helpers/refusals.py        checks a failed command's exit status and reason
 """

@@ -92,12 +92,12 @@ def test_a_program_gets_the_whole_client_at_once(name: str) -> None:
     files = (path.relative_to(ROOT).with_suffix("") for path in (ROOT / "client").rglob("*.py"))
     client = {".".join(("shardkv", *file.parts)).removesuffix(".__init__") for file in files}
     missing = {*client, "shardkv.wire.security.tls"} - set(run.stdout.split())
-    for_front_ends = ("internal", "internal_driver", "pipelining", "txn.idempotent")  # No clerk imports these.
+    for_front_ends = ("internal", "internal_driver", "core.pipelining")  # No clerk imports these.
     assert missing <= {f"shardkv.client.{module}" for module in for_front_ends}
 
 
 def test_the_root_help_imports_no_command() -> None:
-    assert not imported_by("--help") & {*HEAVY, "shardkv.cli.commands", "shardkv.client"}
+    assert not imported_by("--help") & {*HEAVY, "shardkv.cli.data", "shardkv.client"}
 
 
 def test_a_command_collects_garbage_but_spares_its_modules() -> None:

@@ -1,4 +1,4 @@
-"""Tests which files `wire/util/file_permissions.py` makes private, which it leaves alone, and what it reports."""
+"""Tests which files `file_permissions.py` makes private, which it leaves alone, and what it reports."""
 
 from __future__ import annotations
 

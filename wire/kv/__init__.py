@@ -24,7 +24,9 @@ The calls that have messages of their own:
     history.py          pages of the change log; `log_summary.py` says what that log covers
     snapshots.py        read snapshots
     lock_queue.py       waiting for a lock
-    turns.py     waiting for a transaction's turn at contended keys
+    turns.py            waiting for a transaction's turn at contended keys
 
 `key_ranges.py` has the sets of key ranges that some of these messages carry.
+
+It may import `wire/`.
 """

@@ -20,11 +20,13 @@ A new stream passes these:
 Special cases:
 
     blocking_stream.py      a stream that a blocking caller uses from its own thread
-    message_size.py        turns a request or a reply that is too large for a message into an error
+    message_size.py         turns a request or a reply that is too large for a message into an error
     held_calls.py           keeps the calls that a server holds back from blocking their stream
     handoff.py              passes gRPC connections from a node to its replicas
     ready_connection.py     replies to a readiness or liveness probe
     abandoned_replicas.py   keeps a client from returning to the replicas that a recovery has abandoned
 
 `status.py`, `clock_poll.py` and `users_poll.py` are small calls that several packages need.
+
+It may import `wire/`.
 """

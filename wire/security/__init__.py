@@ -29,4 +29,6 @@ Expiry:
 
     validity.py                 reads a certificate's dates with only the standard library
     renewal_advice.py           decides when to warn; `client_expiry.py` does so in a client
+
+It may import `wire/`.
 """

@@ -22,4 +22,6 @@ Begin with `steps.py`, because the servers' long computations build on it.
     The system       `platform.py` has the calls that differ between systems, and `fork_guard.py` keeps `fork()`
                      out of native locks. `ready_probe.py` is the format of readiness probes.
     Objects          `immutable.py` makes cheap value classes, and `error_kind.py` names errors for scripts.
+
+It may import no other folder.
 """

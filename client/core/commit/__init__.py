@@ -6,4 +6,6 @@ transaction spans several groups. What a program does before the commit is in `c
     coordinator.py   runs two-phase commit
     participants.py  splits a transaction into parts, whose sizes `part_sizes.py` limits, and counts the votes
     turns.py         waits for a turn at contended keys, with the help of `covers.py` and `pollers.py`
+
+It may import `client/core/`, `client/errors.py`, `shardctrler/` and `wire/`.
 """

@@ -64,7 +64,7 @@ Progress = AbstractContextManager[Callable[[int, bytes], None]]
 
 
 class ProgressFactory(Protocol):
-    """Creates the `Progress` of one pass over the keys. `shardkv/cli/shared/progress.py` explains the arguments."""
+    """Creates the `Progress` of one pass over the keys. `cli/shared/progress.py` explains the arguments."""
 
     def __call__(
         self, verb: str, advice: str = "", fraction: Callable[[], float] | None = None

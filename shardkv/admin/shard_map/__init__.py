@@ -2,4 +2,6 @@
 
 `map_changes.py` sends a change, `repetition.py` recognizes one that is made already, and `preview.py` finds out
 what one would do. `map_wait.py` waits for its effect.
+
+It may import `admin/*.py`, `client/`, `observe/`, `shardctrler/` and `wire/`.
 """

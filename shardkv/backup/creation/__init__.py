@@ -12,4 +12,7 @@ views, and each group's log up to that time, into chunks, and writes the manifes
     confirmation.py         compares the copy with the digests of the group's replicas
     chunk_writer.py         writes the chunks that the store lacks
     schedule.py             makes backups at intervals, and prunes the old ones
+
+It may import `backup/*.py`, `backup/archiving/`, `backup/history/`, `backup/retention/`, `backup/stores/`,
+`observe/`, `raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

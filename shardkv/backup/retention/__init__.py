@@ -9,4 +9,6 @@ A deletion removes a manifest, and then sweeps the chunks that no other manifest
     location_owner.py   keeps a second cluster from writing to a store
     incident_holds.py   exempts the last intact backup before an incident from pruning
     corrupt_backups.py  remembers the backups that have failed their verification
+
+It may import `backup/*.py`, `backup/history/`, `backup/stores/`, `state/` and `wire/`.
 """

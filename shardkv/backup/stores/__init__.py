@@ -9,4 +9,6 @@ The other folders read and write objects only through `Store`. Begin with `store
     encryption.py       encrypts the objects of another store
     read_ahead.py       fetches the next objects while the caller uses one
     clusters.py         tells apart the clusters that share a store
+
+It may import `backup/*.py`, `raft/`, `shardctrler/` and `wire/`.
 """

@@ -2,4 +2,6 @@
 
 What `status` and `top` conclude is in `shardkv/observe/`, and the rules for members are in
 `shardkv/admin/members/`. `probe.py` is the fast path of `health`, for the probes of containers.
+
+It may import `admin/`, `cli/shared/`, `local/`, `observe/`, `raft/`, `shardctrler/` and `wire/`.
 """

@@ -1,4 +1,4 @@
-"""The command `recover`, for a group that has permanently lost its quorum. See `shardkv.admin.members.recovery`."""
+"""The command `recover`, for a group that has permanently lost its quorum. See `members/recovery.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
 """The commands that start processes.
 
 `up` starts a local cluster, `node` and `init` a cluster of nodes, and `serve` one process.
+
+It may import `admin/`, `cli/shared/`, `client/`, `http/`, `local/`, `node/`, `observe/`, `process/`, `proxy/`,
+`raft/`, `resp/`, `shardctrler/` and `wire/`.
 """

@@ -2,4 +2,6 @@
 
 `change_map.py` has join, leave, move, split, merge and rebalance, and `map_preview.py` prints their dry runs.
 `rebuild_map.py` and `rebuild_preview.py` are for a lost map.
+
+It may import `admin/`, `cli/shared/`, `local/`, `observe/`, `shardctrler/` and `wire/`.
 """

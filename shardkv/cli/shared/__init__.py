@@ -5,4 +5,6 @@ Parsing     `common.py` has the building blocks of all commands, and `options.py
 Connecting  `clerk.py` creates a clerk from the options, and `session.py` an admin's session.
 Printing    `output.py` formats tables and JSON, `layout.py` wraps them for a terminal, and `progress.py`
             shows how far a long step is.
+
+It may import `admin/`, `client/`, `interchange/`, `local/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
 """

@@ -14,4 +14,6 @@ Begin with `overview.py`:
     group_load.py           computes rates and latencies from two overviews
     backup_times.py         records when the cluster was last backed up and archived
     consistency_check.py    compares the digests of a group's replicas
+
+It may import `observe/symptoms/`, `shardctrler/`, `state/` and `wire/`.
 """

@@ -9,7 +9,7 @@ Begin with `diagnosis.py`:
     migrations.py       the progress of migrations, and what blocks them
     ownership.py        the shards whose owner a recovery has left in doubt
     lookup_problems.py  processes whose host names could not be resolved
-    last_resort.py     when advice may name a command that loses data
+    last_resort.py      when advice may name a command that loses data
     folding.py          folds the messages that repeat for many groups
 
 These files concern a cluster of nodes:
@@ -25,4 +25,6 @@ These files serve particular commands and checks:
     capacity.py         whether a group's disks can hold more shards
     departed.py         when the processes of a group that has left can be stopped
     throttling.py       who is throttled by a quota
+
+It may import `observe/collecting/`, `observe/symptoms/`, `shardctrler/` and `wire/`.
 """

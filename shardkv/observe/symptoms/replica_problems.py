@@ -43,7 +43,7 @@ LATER_ADVICE = "If this lasts for a minute, a last resort appears here"
 
 
 class ProblemKind(StrEnum):
-    """The kinds of problems. `tests/cli/operate/test_status_remedies.py` causes each one, and follows its advice."""
+    """The kinds of problems. `test_status_remedies.py` causes each one, and follows its advice."""
 
     ARCHIVE_STOPPED = auto()
     BACKUP_OVERDUE = auto()

@@ -10,4 +10,6 @@ the reply waits until the processes enforce it. Begin with `preflight.py`:
     secret_renewal.py       rotates the cluster's secret at all processes
     lingering_access.py     retries that rotation, and ends the access of decommissioned nodes
     problem_metrics.py      exports the problems that `shardkv status` lists
+
+It may import `observe/`, `raft/`, `shardctrler/` and `wire/`.
 """

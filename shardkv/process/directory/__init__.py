@@ -10,4 +10,6 @@ Begin with `identity.py`:
     pauses.py                   the lock with which another process makes a node stop the replica
 
 `shardkv/process/file_names.py` lists all files of a data directory.
+
+It may import `process/*.py`, `raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

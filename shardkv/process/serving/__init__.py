@@ -15,4 +15,7 @@ requests from the network to it. Begin with `run.py`:
     user_sources.py         where the authorizer gets its users
     address_space.py        adapts to a limit on virtual memory
     cpu_usage.py            measures the machine's CPU usage for the balancer
+
+It may import `access/`, `gateway/`, `observe/`, `process/*.py`, `process/cluster_wide/`, `process/directory/`,
+`raft/`, `server/`, `shardctrler/`, `state/`, `storage/`, `web/` and `wire/`.
 """

@@ -1,1 +1,4 @@
-"""The Redis commands that the proxy implements, grouped as in the Redis manual."""
+"""The Redis commands that the proxy implements, grouped as in the Redis manual.
+
+It may import `client/`, `resp/` and `wire/`.
+"""

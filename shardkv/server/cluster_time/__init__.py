@@ -12,4 +12,6 @@ own (`raft/protocol/clock.py`, `expiry/ttl_clock.py`).
 
     voted_clock.py   the physical time, which one wrong clock cannot move
     service.py       polls the other clocks, and dates the entries
+
+It may import `raft/`, `server/`, `state/` and `wire/`.
 """

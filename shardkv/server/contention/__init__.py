@@ -4,4 +4,6 @@ turns.py         lets contending transactions take turns; the files `turn_*.py` 
 reservations.py  keeps cross-group transactions from starving reads and single-group writes
 lock_queues.py   serves the waiters for a lock in their order
 service.py       has the calls of the first two
+
+It may import `raft/`, `server/`, `state/` and `wire/`.
 """

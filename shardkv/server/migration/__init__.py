@@ -43,4 +43,6 @@ Begin with `tasks.py`, which has the first and the last step, and starts the cop
 - `ttls.py` adjusts the TTLs of migrating keys.
 - `sessions.py` adjusts the dates of migrating session entries.
 - `options.py` has the tuning values.
+
+It may import `raft/`, `server/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

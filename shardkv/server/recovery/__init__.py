@@ -82,4 +82,6 @@ A clerk:
 - Versions and fencing tokens. The recovery skips all that may have been issued (`state/locks.py`).
 - The position of a watch. It has the entry's term, so the watch is reset.
 - "It serves this shard", or "that group serves it now". These are hints, and each group checks every call.
+
+It may import `raft/`, `server/`, `shardctrler/`, `state/` and `wire/`.
 """

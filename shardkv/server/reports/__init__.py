@@ -1,1 +1,4 @@
-"""What a replica reports about its shards: their status, their sizes and their load."""
+"""What a replica reports about its shards: their status, their sizes and their load.
+
+It may import `raft/`, `server/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
+"""

@@ -1,1 +1,4 @@
-"""A replica's side of read snapshots, the consistent views for clients. Raft's are in `raft/catch_up/`."""
+"""A replica's side of read snapshots, the consistent views for clients. Raft's are in `raft/catch_up/`.
+
+It may import `raft/`, `server/`, `state/`, `storage/` and `wire/`.
+"""

@@ -1,4 +1,4 @@
-"""Simulates backups and the archiver under faults, and checks restores: `python -m tests.sim.soaks.backup_soak`.
+"""Simulates backups and the archiver under faults, and checks restores.
 
 Each machine runs one replica of every group. Shards move, split and merge, and groups join and leave,
 also during backups. Each seed adds one of the sets of faults in `PROFILES`. Afterwards every backup is

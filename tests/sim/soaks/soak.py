@@ -1,4 +1,4 @@
-"""Deterministic whole-cluster simulation over many seeds: `python -m tests.sim.soaks.soak --seeds N`, or `--seed N`
+"""Simulates a whole cluster for many seeds: `python -m tests.sim.soaks.soak --seeds N`, or `--seed N`
 for one.
 
 Each seed draws the network's behaviour, the sizes, the faults and the admin operations, while clients run

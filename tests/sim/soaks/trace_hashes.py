@@ -1,4 +1,4 @@
-"""Prints a hash for each of the given seeds of any soak: `python -m tests.sim.soaks.trace_hashes disaster:7 all:0-2`.
+"""Prints a hash for each given seed of a soak: `python -m tests.sim.soaks.trace_hashes disaster:7 all:0-2`.
 
 A hash covers the time and the bytes of every message that arrives, the events of the trace, and the final
 counts. So a refactoring that changes no behaviour changes no line of the output. If a hash differs, compare the

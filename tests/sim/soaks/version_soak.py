@@ -1,4 +1,4 @@
-"""Simulates versions and retained changes through upgrades and disasters: `python -m tests.sim.soaks.version_soak`.
+"""Simulates versions and retained changes through upgrades and disasters.
 
 `soak.py` runs the same workload (`workloads/versions.py`), but its other checks allow no loss of data. Here a
 cluster begins with mixed feature levels, is raised to the newest, and retains its changes. Then a group is
