@@ -37,7 +37,9 @@ def retire(directory: Path, incarnation: int) -> None:
 
     After a crash or an error, call it again.
     """
-    logs = [] if directory.is_symlink() else _logs_in(directory)
+    if directory.is_symlink():
+        raise OSError(f"{directory} is a symbolic link, through which nothing is deleted")
+    logs = _logs_in(directory)
     if any(file.stat().st_size for file in logs):
         for entry in set(directory.iterdir()).difference(logs):
             _delete(entry)
@@ -45,7 +47,7 @@ def retire(directory: Path, incarnation: int) -> None:
         sync_directory(directory)
         directory.rename(directory.with_name(f"{RETIRED_PREFIX}{directory.name}-{incarnation:016x}"))
     else:
-        shutil.rmtree(directory)  # This refuses to follow a link.
+        shutil.rmtree(directory)
     sync_directory(directory.parent)
 
 

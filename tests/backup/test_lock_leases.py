@@ -44,5 +44,5 @@ async def test_a_backup_fails_once_a_live_deletion_has_held_it_up_for_longer_tha
     with pytest.raises(BackupError, match="a deletion has been cleaning up there for 600 s"):
         async with gc_lock.pending_backup(store, "b1"):
             pass
-    assert world_time() == 610 and list(store.objects) == [gc_lock.LOCK_NAME]
+    assert world_time() == 600 and list(store.objects) == [gc_lock.LOCK_NAME]
     deletion.cancel()

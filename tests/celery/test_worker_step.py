@@ -88,7 +88,7 @@ def test_a_worker_warns_of_an_untested_version(consumer, monkeypatch, caplog, li
 
 @pytest.mark.parametrize("name", ["on_task_request", "should_stop", "on_success"])
 def test_a_worker_does_not_start_if_an_internal_name_is_missing(consumer, monkeypatch, name):
-    owners = {"on_task_request": consumer, "should_stop": worker_state, "on_success": internals.Request}
+    owners = {"on_task_request": consumer, "should_stop": worker_state, "on_success": internals.CeleryRequest}
     monkeypatch.delattr(owners[name], name)
     with pytest.raises(ImproperlyConfigured, match=f"shardkv needs the attribute {name} of .*, which Celery"):
         WorkerStep(consumer)

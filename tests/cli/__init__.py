@@ -5,7 +5,6 @@ which gives wrong input to every command, and finds new commands by itself.
 
     commands.py                      lists all commands, and runs one in the test process against a real cluster
     tests/sim/workloads/console.py   runs commands against a simulated cluster
-    status_output.py                 runs `status` against a simulated cluster, and reads its output
     json_fields.py                   finds the fields of a command's JSON output, and those in its help
     tests/helpers/refusals.py        checks a failed command's exit status and reason
 """

@@ -5,10 +5,8 @@ start real processes. Begin with `test_clerk.py`, which tests batching, routing 
 
     one_group.py               a fake group: a real state machine behind a dialer that can lose frames
     one_clerk.py               `against_one_group`, which runs a test with a clerk in front of that group
-    scripted_transactions.py   a real coordinator whose requests get their replies from a script
     timed_calls.py             one use of each public call, for the tests of timeouts
     stepwise_calls.py          the same for the clerk's handles too, for silence that begins during a call
-    interrupted_calls.py       one use of each public call that waits, for the tests of interruptions
 
-The last three files take the simple calls from `tests/helpers/clerk_methods.py`.
+The last two files take the simple calls from `tests/helpers/clerk_methods.py`.
 """

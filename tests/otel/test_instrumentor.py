@@ -30,7 +30,9 @@ def public_methods(cls):
 
 def functions():
     classes = [*PUBLIC_CLASSES, Feed]
-    return {(cls, name): each for cls in classes for name, each in inspect.getmembers(cls, inspect.isfunction)}
+    found = {(cls, name): each for cls in classes for name, each in inspect.getmembers(cls, inspect.isfunction)}
+    # Python adds these members to a class once its annotations are read.
+    return {(cls, name): each for (cls, name), each in found.items() if not name.startswith("__annotate")}
 
 
 def test_each_public_method_is_traced_or_listed_as_untraced():

@@ -1,7 +1,7 @@
 """Reads and changes the shard map. The controllers' side is in `shardctrler/`.
 
-`map_changes.py` sends a change, `repetition.py` recognizes one that is made already, and `preview.py` finds out
-what one would do. `map_wait.py` waits for its effect.
+Begin with `map_changes.py`, which sends a change. `repetition.py` recognizes one that is made already, and
+`preview.py` finds out what one would do. `map_wait.py` waits for its effect.
 
 It may import `admin/*.py`, `client/`, `observe/`, `shardctrler/` and `wire/`.
 """

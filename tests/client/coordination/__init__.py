@@ -1,1 +1,4 @@
-"""The tests of locks, semaphores and registrations."""
+"""The tests of locks, semaphores and registrations.
+
+Begin with `test_locks.py`. `test_lock_queues.py` has the waiters, and `test_lease_timing.py` the renewals.
+"""

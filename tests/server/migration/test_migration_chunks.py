@@ -197,7 +197,7 @@ def test_the_keys_with_a_ttl_count_twice_toward_the_size_and_the_rate_of_a_table
     chunk_bytes = (len(ITEMS[0]) + STORED_BYTES) // 2 + 1
     items, reply = pull_table(table_source(6), 2, table_pages=2, chunk_bytes=chunk_bytes)
     assert list(items) == ITEMS[:1]
-    chunk = Chunk.parse(None, None, commands.with_table(b"table", reply.SerializeToString()), 0.0)
+    chunk = Chunk.parse(None, pb.PullRequest(), commands.with_table(b"table", reply.SerializeToString()), 0.0)
     assert chunk.paced_bytes == chunk.size + len(ITEMS[0])
 
 

@@ -61,7 +61,7 @@ def test_no_part_imports_a_later_one():
     [
         ("environment/disk.py", "from tests.sim.world import World", "world.py"),
         ("world.py", "from tests.sim.faults import schedule", "faults/schedule.py"),
-        ("nodes/history.py", "import tests.sim.soaks.soak", "soak.py"),
+        ("nodes/history.py", "import tests.sim.soaks.soak", "soaks/soak.py"),
     ],
 )
 def test_a_planted_import_of_a_later_part_is_found(file, line, imported):
