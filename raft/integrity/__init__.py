@@ -1,10 +1,10 @@
 """Detection and repair of corrupt data. Begin with `checked_file.py`. A corruption passes these files in order:
 
-checked_file.py     detects it in a file that is written as a whole
-extent.py           detects it at either end of the log
-corruption.py       records it in the data directory
-repair.py           restores a corrupt state machine from the other replicas
-salvage.py          keeps what is left of a corrupt log, for `shardkv recover`
+    checked_file.py     detects it in a file that is written as a whole
+    extent.py           detects it at either end of the log
+    corruption.py       records it in the data directory
+    repair.py           restores a corrupt state machine from the other replicas
+    salvage.py          keeps what is left of a corrupt log, for `shardkv recover`
 
 It may import `raft/` and `wire/`.
 """

@@ -1,7 +1,7 @@
 """The deterministic simulator, which runs the production code in one thread, on virtual time, from one seed.
 
 A seed chooses the calls of the workloads and the faults. The checks watch the replicas at every step, and the
-workloads check what their callers have seen. Begin with `world.py`, and then read `soak.py`.
+workloads check what their callers have seen. Begin with `world.py`, and then read `soaks/soak.py`.
 
 A new soak must pass its seed to `loop.py::run`, which then also simulates the random numbers and the date that
 commands and backups use. `suite/test_repeatability.py` fails until it has a seed of that soak to repeat.
@@ -18,9 +18,9 @@ Each part imports only from those above it in this list, which `suite/test_layou
     models/        models of the balancer, of migration and of two-phase commit, without Raft
     workloads/     the clients, each with the checks of its guarantees
     faults/        what goes wrong in a world, and what its admins do
-    shared/        the model of a key, and the callers of `shared_soak.py`, which it judges
+    shared/        the model of a key, and the callers of `soaks/shared_soak.py`, which it judges
     nodes/         a cluster of nodes, with its own rules and histories
-    backups/       the archiver, the writers and the last phase of `backup_soak.py`
+    backups/       the archiver, the writers and the last phase of `soaks/backup_soak.py`
     scenarios/     scenarios that tests run with many parameters
     large/         clusters with terabytes of data, whose groups are a model
     seeds.py       the command line that the simulations share

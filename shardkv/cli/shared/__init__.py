@@ -1,10 +1,12 @@
 """What the commands of several subjects need. No command is defined here.
 
-Parsing     `common.py` has the building blocks of all commands, and `options.py` the connection options.
-            Files such as `key_arguments.py` and `times.py` each read one kind of argument.
-Connecting  `clerk.py` creates a clerk from the options, and `session.py` an admin's session.
-Printing    `output.py` formats tables and JSON, `layout.py` wraps them for a terminal, and `progress.py`
-            shows how far a long step is.
+Begin with `common.py`.
+
+    Parsing     `common.py` has the building blocks of all commands, and `options.py` the connection options.
+                Files such as `key_arguments.py` and `times.py` each read one kind of argument.
+    Connecting  `clerk.py` creates a clerk from the options, and `session.py` an admin's session.
+    Printing    `output.py` formats tables and JSON, `layout.py` wraps them for a terminal, and `progress.py`
+                shows how far a long step is.
 
 It may import `admin/`, `client/`, `interchange/`, `local/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
 """

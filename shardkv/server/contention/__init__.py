@@ -1,9 +1,9 @@
 """What a leader does when callers contend for keys. It keeps this in memory, and safety needs none of it.
 
-turns.py         lets contending transactions take turns; the files `turn_*.py` are its parts
-reservations.py  keeps cross-group transactions from starving reads and single-group writes
-lock_queues.py   serves the waiters for a lock in their order
-service.py       has the calls of the first two
+    turns.py         lets contending transactions take turns; the files `turn_*.py` are its parts
+    reservations.py  keeps cross-group transactions from starving reads and single-group writes
+    lock_queues.py   serves the waiters for a lock in their order
+    service.py       has the calls of the first two
 
 It may import `raft/`, `server/`, `state/` and `wire/`.
 """
