@@ -177,7 +177,7 @@ class Batcher:
         if in_flight < flow.long_path_frames or in_flight == 0:
             return True
         return in_flight < flow.max_frames and (
-            len(self.queue) >= flow.split_operations * self._clerk.active_batchers
+            len(self.queue) >= self._options.split_operations * self._clerk.active_batchers
             or flow.operations_in_flight <= self._options.few_operations
         )
 

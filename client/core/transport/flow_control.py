@@ -32,7 +32,7 @@ class FlowControl:
         self.frames_in_flight = self.operations_in_flight = 0
         # The limit on frames in flight. It grows with the number of replicas that share the frames.
         self.max_frames = options.frames_in_flight
-        self.split_operations = options.bulk_split_operations if small_calls else options.split_operations
+        self._split_operations = options.bulk_split_operations if small_calls else options.split_operations
         # This many frames may be in flight however small they are, because the RTT is long.
         self.long_path_frames = 0
         # The number of operations that the group has replied to.
@@ -152,7 +152,7 @@ class FlowControl:
         fair = queued if queued <= share * 9 // 8 else share
         if self.frames_in_flight == 0:
             active_batchers += 1  # This batcher is about to become active too.
-        limit = min(options.max_frame_operations, max(self.split_operations * active_batchers, fair))
+        limit = min(options.max_frame_operations, max(self._split_operations * active_batchers, fair))
         if self._reply_bytes * limit > options.max_reply_bytes:
             limit = max(1, int(options.max_reply_bytes / self._reply_bytes))
         window = self._window

@@ -28,8 +28,8 @@ class BatcherOptions:
     # number of batchers with frames in flight: one frame each keeps several groups and the clerk busy, and
     # fuller frames cost less CPU.
     split_operations: int = 64
-    # The same for large calls. Their caller waits for all frames, and submits nothing meanwhile, so a second
-    # frame only pays if its work outweighs the cost of another log entry.
+    # A large call's caller waits for all frames, and submits nothing meanwhile. So dividing its operations only
+    # pays above this number, where their work outweighs the cost of another log entry.
     bulk_split_operations: int = 256
     # On a long path, one frame may be in flight per this many seconds of minimum RTT, up to the limit below.
     # There, waiting for the previous frame costs an operation more than an extra frame does.
