@@ -70,6 +70,12 @@ class AsyncDriver(ClerkBase):
         """Close the connections of all event loops. Later calls raise ClerkClosed.
 
         Outstanding calls raise ClerkClosed too, or OutcomeUnknown for writes already sent.
+
+        If the servers do not reply, this takes at most 2 s, and what it cannot free expires by itself.
+        Closing a lock, semaphore, registration or queue, or leaving its block, then takes at most one
+        `timeout`, even after a cancellation. It takes at most 1 s if DeadlineExceeded, OutcomeUnknown or
+        Unavailable has ended the block, and always for a snapshot. The release then continues in the
+        background until the clerk is closed.
         """
         await self._bindings.close()
 

@@ -178,6 +178,12 @@ class Driver(ClerkBase):
         """Close the connections. In a forked child, this does not affect the parent's clerk.
 
         Outstanding calls raise ClerkClosed, or OutcomeUnknown for writes already sent.
+
+        If the servers do not reply, this takes at most 2 s, and what it cannot free expires by itself.
+        Closing a lock, semaphore, registration or queue, or leaving its block, then takes at most one
+        `timeout`, even after a cancellation. It takes at most 1 s if DeadlineExceeded, OutcomeUnknown or
+        Unavailable has ended the block, and always for a snapshot. The release then continues in the
+        background until the clerk is closed.
         """
         closing = self._start_closing()
         # A finalizer may run on the background thread, where waiting would deadlock.

@@ -199,6 +199,20 @@ def constructor_of(cls: type) -> str:
     return fenced(format_call(cls.__name__, parameters), "python")
 
 
+def describe_differences(doc: str, blocking_doc: str, blocking_name: str) -> Iterator[str]:
+    """Convert an async docstring, and replace the details that its blocking twin has too by a link."""
+    summary, *details = list(prose(doc, "python"))
+    repeated = {" ".join(each.split()) for each in prose(blocking_doc, "python")}
+    own = [each for each in details if " ".join(each.split()) not in repeated]
+    yield from (summary, *own)
+    if own != details:
+        yield f"Otherwise it works like {link(blocking_name)}."
+
+
+def docstring_of(cls: type) -> str:
+    return ast.get_docstring(class_node(cls)[0]) or ""
+
+
 def describe_class(cls: type, twin: type | None = None) -> Iterator[str]:
     """Describe a class. Members that equal those of its blocking `twin` are only listed."""
 
@@ -208,12 +222,16 @@ def describe_class(cls: type, twin: type | None = None) -> Iterator[str]:
     members = {name: member for name, member in members_of(cls).items() if name != "__init__"}
     yield f"### `{cls.__name__}`"
     yield constructor_of(cls)
-    yield from prose(ast.get_docstring(class_node(cls)[0]) or "", "python")
+    if twin:
+        yield from describe_differences(docstring_of(cls), docstring_of(twin), twin.__name__)
+    else:
+        yield from prose(docstring_of(cls), "python")
     if issubclass(cls, Exception):
         bases = ["Exception" if base is ErrorWithKind else base.__name__ for base in cls.__bases__]
         yield "Bases: " + ", ".join(link(base) if base in shardkv.__all__ else f"`{base}`" for base in bases)
+    twin_members = members_of(twin) if twin else {}
     if twin:
-        blocking = {name: without_async(member) for name, member in members_of(twin).items()}
+        blocking = {name: without_async(member) for name, member in twin_members.items()}
         same = {name: each for name, each in members.items() if blocking.get(name) == without_async(each)}
         members = {name: member for name, member in members.items() if name not in same}
         awaited = {name for name, member in same.items() if member.signature.startswith("async def")}
@@ -233,7 +251,11 @@ def describe_class(cls: type, twin: type | None = None) -> Iterator[str]:
             link(name).replace(f"{cls.__name__}.", "") for name in sorted(functions)
         )
     for name, member in functions.items():
-        yield from (f"#### `{name}`", fenced(member.signature, "python"), *prose(member.doc, "python"))
+        yield from (f"#### `{name}`", fenced(member.signature, "python"))
+        if original := twin_members.get(name.partition(".")[2]):
+            yield from describe_differences(member.doc, original.doc, name.removeprefix("Async"))
+        else:
+            yield from prose(member.doc, "python")
 
 
 def api_page() -> Iterator[str]:

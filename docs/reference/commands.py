@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+from collections import Counter
 from collections.abc import Iterator
 
 import click
@@ -12,13 +13,17 @@ from shardkv.cli.main import SHARED_OPTIONS
 from shardkv.cli.main import main as root_command
 
 from .error_kinds import ERROR_KINDS
-from .markdown import fenced, inline, link, prose, table
+from .markdown import fenced, inline, link, paragraph, prose, table
 
 COMMANDS_INTRODUCTION = """\
 # Command reference
 
-This page has the same text as `shardkv COMMAND --help`. [Commands](commands.md) explains the conventions that
-all commands share. The last section lists the [error kinds](#error-kinds) of the JSON output."""
+This page has the text of `shardkv COMMAND --help`. [Commands](commands.md) explains the conventions that all
+commands share. `-o` chooses between a table for people and JSON for scripts, and the last section lists the
+[error kinds](#error-kinds) of that JSON."""
+# An option that this many commands declare in the same way is described only once.
+MIN_COMMANDS_OF_COMMON_OPTION = 6
+OUTPUT_HELP = "Output format: a table for people, or JSON for scripts:"
 ERRORS_INTRODUCTION = """\
 With `-o json`, a command that fails prints `{"ok": false, "error": {"kind": …, "message": …, "status": …}}`,
 unless it has already printed a result, as `get` does for an absent key. `status` is its exit status.
@@ -52,7 +57,8 @@ def option_row(option: click.Option) -> tuple[str, str]:
     names = ", ".join(option.opts + option.secondary_opts) + (
         "" if option.is_flag else f" {placeholder(option)}"
     )
-    notes = [re.sub(r"\[default: (.+)]", r"Default: \1.", inline(option.help or ""))]
+    text = (option.help or "").replace(OUTPUT_HELP, "JSON fields:")
+    notes = [re.sub(r"\[default: (.+)]", r"Default: \1.", inline(text))]
     if option.required:
         notes.append("Required.")
     lowest, highest = getattr(option.type, "min", None), getattr(option.type, "max", None)
@@ -67,11 +73,19 @@ def option_row(option: click.Option) -> tuple[str, str]:
     return f"`{names}`", " ".join(notes)
 
 
+def option_rows(command: click.Command) -> dict[tuple[str, str], str]:
+    """The row of each option that the help shows, with the option's name."""
+    options = [each for each in command.params if isinstance(each, click.Option) and not each.hidden]
+    return {option_row(each): each.opts[0] for each in options}
+
+
 def commands_page() -> Iterator[str]:
     commands = dict(walk_commands(root_command, "shardkv"))
     helps = {path: inspect.cleandoc(command.help or "") for path, command in commands.items()}
-    options = [each for each in commands["shardkv get"].params if isinstance(each, click.Option)]
-    shared = [option_row(each) for each in options if each.opts[0] in SHARED_OPTIONS - {"-o", "--timeout"}]
+    connection_names = SHARED_OPTIONS - {"-o", "--timeout"}
+    connection = [row for row, name in option_rows(commands["shardkv get"]).items() if name in connection_names]
+    uses = Counter(row for each in commands.values() for row, name in option_rows(each).items() if name != "-o")
+    common = [row for row in uses if uses[row] >= MIN_COMMANDS_OF_COMMON_OPTION and row not in connection]
 
     def summaries(parent: str) -> str:
         children = [path for path in commands if path.rpartition(" ")[0] == parent]
@@ -80,22 +94,27 @@ def commands_page() -> Iterator[str]:
 
     yield from (COMMANDS_INTRODUCTION, summaries("shardkv"), "## Connection options")
     yield "The commands that connect to a cluster share these options."
-    yield table(["option", "description"], shared)
+    yield table(["option", "description"], connection)
+    yield "## Common options"
+    yield "These descriptions apply to the commands that link here."
+    yield table(["option", "description"], sorted(common))
     for path, command in list(commands.items())[1:]:
         arguments = [placeholder(each) for each in command.params if isinstance(each, click.Argument)]
         words = ["COMMAND"] if isinstance(command, click.Group) else ["[OPTIONS]", *arguments]
-        rows = [
-            option_row(each) for each in command.params if isinstance(each, click.Option) and not each.hidden
-        ]
+        rows = option_rows(command)
         yield f"{'#' * len(path.split())} `{path}`"
         yield fenced(" ".join(["Usage:", path, *words]), "text")
         yield from prose(helps[path], "text")
         yield from prose(inspect.cleandoc(command.epilog or ""), "text")
         yield summaries(path)
-        connects = set(shared) <= set(rows)
-        yield table(["option", "description"], [row for row in rows if not (connects and row in shared)])
-        if connects:
-            yield "It also takes the [connection options](#connection-options)."
+        yield table(["option", "description"], [row for row in rows if row not in connection + common])
+        links = [f"[`{name}`](#common-options)" for row, name in rows.items() if row in common]
+        if set(connection) <= rows.keys():
+            links.append("the [connection options](#connection-options)")
+        else:
+            links += [f"[`{name}`](#connection-options)" for row, name in rows.items() if row in connection]
+        if links:
+            yield paragraph(f"It also takes {' and '.join(', '.join(links).rsplit(', ', 1))}.")
     yield from ("## Error kinds", ERRORS_INTRODUCTION)
     kinds = [
         (f"`{kind}`", ", ".join(map(str, exits)), inline(text)) for kind, (exits, text) in ERROR_KINDS.items()

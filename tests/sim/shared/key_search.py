@@ -157,7 +157,7 @@ class KeySearch:
         yield state
         position, key = state
         last, following = self._changes[position : position + 2]
-        # client.md: "A new TTL keeps the version, but the removal of a TTL counts as a write."
+        # guarantees.md: "A new TTL keeps the version, and the removal of a TTL is a write."
         # api.md: a change has "The new value, or None if the key is absent now", so it may have been before.
         is_written = not self._is_committed(state) or operation.kind in ("expire", "delete")
         if is_written and key.value == following.value and following is not UNRECORDED:
