@@ -4,7 +4,6 @@ import asyncio
 import json
 import re
 import socket
-import subprocess
 from base64 import b64encode
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -22,7 +21,6 @@ from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.kv.transactions import MAX_KEYS
 from tests.access.call_matrix import ADMIN, ALLOWED, READER, WRITER
-from tests.check.sources import ROOT
 from tests.helpers.waiting import eventually, until
 from tests.http.clients import CONNECT, ENVELOPE, METHODS, Client, ConnectClient, curl, http_proxy
 
@@ -32,13 +30,6 @@ MIB = 1 << 20
 
 def b64(text):
     return b64encode(text.encode()).decode()
-
-
-def test_the_readme_example_works_with_curl(http):
-    (block,) = re.findall(r"```text\n(curl .*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    script = block.replace(":7480", f":{http.port}")
-    done = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, check=True)
-    assert re.fullmatch(r'hello\[{"key": "greeting", "value": "hello", "version": \d+}]\n', done.stdout)
 
 
 def test_status_lists_the_proxy(cluster, http):

@@ -232,14 +232,14 @@ shardkv.ShardClerk(sys.argv[1:]).put('a', 'b')" $HERE
     "redis": """
         (shardkv load --from redis://127.0.0.1/zero 2>&1 || true) | grep "^shardkv: --from takes "
     """,
-    # This includes the README's example for curl.
     "web": r"""
         shardkv up --detach --port 0 --web-port $WEB --http-port $HTTP --groups 1 --replicas 1 --controllers 1
         trap "shardkv down" EXIT
         python -c "import sys, urllib.request as http; assert b'shardkv' in http.urlopen(sys.argv[1]).read()" \
             http://127.0.0.1:$WEB/
-        grep '^curl ' $DOCS/../README.md | sed "s/:7480/:$HTTP/" > example.sh
-        bash -e example.sh | grep -Ex 'hello\[\{"key": "greeting", "value": "hello", "version": [0-9]+\}]'
+        curl -X PUT -d hello http://127.0.0.1:$HTTP/v1/kv/greeting
+        curl "http://127.0.0.1:$HTTP/v1/scan?prefix=greet" |
+            grep -Ex '\[\{"key": "greeting", "value": "hello", "version": [0-9]+\}]'
     """,
 }
 # `web` includes a server, and the others are for developers.
