@@ -173,7 +173,7 @@ class GrpcDoor(Door):
                 self.history.counts["late repetitions"] += 1
 
     async def reuse_identity(self) -> None:
-        """grpc.md: a shard that has seen an identity "refuses another request with it"."""
+        """guarantees.md: "A different request with a used id is refused" by a shard that knows it."""
         requests = [each.request for each in self._kept if hasattr(each.request, "key")]
         if requests:
             first = self.rng.choice(requests)
