@@ -1,14 +1,17 @@
 """The API for asyncio programs. `scripts/unasync.py` generates its twin in `client/_sync/`.
 
 Begin with `single_keys.py`. A new call belongs here, and whatever it needs that does not wait belongs in the
-folder of its feature.
+folder of its feature. The objects of locks, watches and mirrors are there too, and are not generated: change
+both twins in `client/coordination/locks.py`, `client/watches/api.py` or `client/mirrors/api.py`.
 
     clerk.py        `AsyncShardClerk`, which combines the calls of the other files
     single_keys.py  get, put and the other calls on one key
-    keys.py         scans, batches, locks and watches; the other features have a file each
+    keys.py         `pop`, ranges, batches and `history`, and the calls that create locks, watches and mirrors
     driver.py       gives an operation its deadline, submits it to the core, and waits for the result
     bindings.py     creates one core for each event loop that uses the clerk, and closes it with that loop
     opening.py      a result that can be awaited, or entered with `async with`
+
+`transactions.py`, `snapshots.py`, `queues.py`, `namespaces.py` and `undo.py` have one feature each.
 
 It may import `client/` and `wire/`.
 """

@@ -2,7 +2,7 @@
 
 A type has up to two spellings in JSON: by the names of its fields, and by the aliases of those models that have
 `serialize_by_alias`. An alias may be for output only. pydantic then ignores its key, and the field gets its
-default. Version 0.12 has stored values under such aliases, so `TypeSchema.with_names` makes them readable. It
+default. Stored values may have such aliases, so `TypeSchema.with_names` makes them readable. It
 rejects an object that a validator would see first, because nothing shows whether that converts the alias.
 """
 

@@ -10,5 +10,7 @@ Begin with `collecting/overview.py`, and then read `diagnosing/diagnosis.py`. Th
     diagnosing/     the problems of the whole cluster, and what to do about them
     exporting/      a process's own metrics, health checks and log
 
+A new status field is declared in `wire/status.py`. The alerts and the dashboard are in `deploy/`.
+
 It may import no other folder.
 """

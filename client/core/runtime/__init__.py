@@ -3,7 +3,7 @@
     waiting.py      lets a blocking call wait for the background thread
     finalizers.py   frees what an interrupted caller has left behind
     forks.py        detects a fork
-    restarting.py  restarts a background task that the program has cancelled
+    restarting.py   restarts a background task that the program has cancelled
 
 It may import `wire/`.
 """

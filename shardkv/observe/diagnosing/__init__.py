@@ -25,6 +25,7 @@ These files serve particular commands and checks:
     capacity.py         whether a group's disks can hold more shards
     departed.py         when the processes of a group that has left can be stopped
     throttling.py       who is throttled by a quota
+    levels.py           the feature levels, and what blocks their rise
 
 It may import `observe/collecting/`, `observe/symptoms/`, `shardctrler/` and `wire/`.
 """
