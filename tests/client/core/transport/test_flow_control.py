@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from shardkv.client.core.transport.flow_control import FlowControl
@@ -147,3 +149,22 @@ async def test_a_lone_batch_is_divided_only_if_it_is_large(group, clerk):
         return len(group.frames) - before
 
     assert [await frames_for(writes) for writes in (100, 256, 600)] == [1, 1, 2]
+
+
+@against_one_group
+async def test_a_large_call_that_needs_several_frames_has_two_in_flight(group, clerk):
+    async def write(writes, value):
+        async with clerk.batch() as batch:
+            for number in range(writes):
+                batch.put(str(number), value)
+
+    for writes, value in (400, b"value"), (200, bytes(30_000)):
+        await write(writes, value)  # This opens the congestion window.
+        before = len(group.frames)
+        group.gate.clear()
+        writing = asyncio.create_task(write(writes, value))
+        await asyncio.sleep(0.01)
+        in_flight = len(group.frames) - before
+        group.gate.set()
+        await writing
+        assert in_flight == 2, writes
