@@ -16,7 +16,7 @@ import sys
 import time
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count, islice
 from operator import length_hint
@@ -33,7 +33,6 @@ from shardkv.benchmark.workload import (
     INSERT,
     KINDS,
     MODIFY,
-    PHASE_OFFSETS,
     PUT_IF_ABSENT,
     READ,
     REVERSE_SCAN,
@@ -421,7 +420,8 @@ def _blocking_operations(
 # ---- The check before a run, and the cleanup after it
 #
 # A run that cleans up has a random name. Its spread keys are deleted by prefix, and keys of other shapes one by
-# one. For inserted keys, whose number is unknown, this continues until a thousand consecutive keys were absent.
+# one. Failed inserts leave gaps, so this covers all inserts that the workers have reported. An interrupted one
+# has made more, so it then continues until a thousand consecutive keys were absent.
 
 
 CONCURRENCY = 200
@@ -450,8 +450,11 @@ async def find_lookalike(clerk: AsyncShardClerk, workload: Workload) -> bytes | 
     return min(filter(None, found), default=None)
 
 
-async def clear(clerk: AsyncShardClerk, workload: Workload) -> int:
-    """Delete every key of the workload, and return their number. After a ShardKVError, some may be left."""
+async def clear(clerk: AsyncShardClerk, workload: Workload, insert_spans: Mapping[int, int]) -> int:
+    """Delete every key of the workload, and return their number. After a ShardKVError, some may be left.
+
+    `insert_spans` has the `OperationGenerator.insert_span` of each run, by its `insert_offset`.
+    """
     assert not workload.is_kept
     # Deletes in key order look like sequential inserts to the balancer, which would split shards for them.
     if workload.shape == SPREAD:
@@ -459,10 +462,10 @@ async def clear(clerk: AsyncShardClerk, workload: Workload) -> int:
         Random(0).shuffle(prefixes)
         return await delete_all(clerk.delete_prefix, prefixes)
     deleted = await delete_all(clerk.delete, workload.keys_of(_scattered(workload.keys)))
-    for offset in PHASE_OFFSETS if workload.mix[INSERT] else ():
+    for offset, span in insert_spans.items() if workload.mix[INSERT] else ():
         for first in count(workload.keys + offset, ABSENT_RUN_LENGTH):
             existed = await delete_all(clerk.delete, workload.keys_of(range(first, first + ABSENT_RUN_LENGTH)))
-            if not existed:
+            if not existed and first >= workload.keys + offset + span:
                 break
             deleted += existed
     return deleted

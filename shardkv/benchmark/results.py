@@ -112,6 +112,7 @@ class RunResults:
     intervals: dict[int, Interval] = field(default_factory=dict)
     seconds: float = 0.0
     interrupted: bool = False  # True if Ctrl-C ended the run. The results then cover the time until then.
+    insert_span: int = 0  # The largest `OperationGenerator.insert_span` that a worker has reported.
     groups: set[int] = field(default_factory=set)  # These groups are reported even if they got no operation.
     configs: list[SeenConfig] = field(default_factory=list)  # In the order in which they were seen.
     cpu_seconds: dict[int, float] = field(default_factory=dict)  # The CPU time of each worker.

@@ -7,6 +7,8 @@ with these messages, in order:
     parent  ("go",)
     worker  ("interval", index, data)…  ("done", seconds), ("failed", text) or ("unreachable", text, reason)
 
+Each interval follows an ("inserted", n), with the `OperationGenerator.insert_span` so far.
+
 A worker ends when its parent ends, even if the parent is killed. If one worker fails, the parent ends the
 others.
 """
@@ -22,7 +24,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import ceil
 from multiprocessing.connection import Connection, wait
 from typing import Any
@@ -65,6 +67,8 @@ class Job:
     processes: int
     tls: Tls | None = None
     login: Login | Operator | None = None
+    # The `insert_span` of each run so far, by its `insert_offset`, for the cleanup. Copies of a job share this.
+    insert_spans: dict[int, int] = field(default_factory=dict)
 
     @property
     def writes(self) -> bool:
@@ -118,6 +122,7 @@ def run(job: Job, on_loaded: Callable[[int], None], on_interval: Callable[[int, 
             raise
         results.interrupt()
     finally:
+        job.insert_spans[job.workload.insert_offset] = results.insert_span
         for worker in workers:
             worker.join(JOIN_SECONDS if not any(pipe.closed for pipe in pipes) else 0.1)
             if worker.is_alive():
@@ -135,7 +140,7 @@ async def find_lookalike(job: Job) -> bytes | None:
 async def delete_keys(job: Job) -> None:
     """Delete all keys that the job may have written. Raises ShardKVError."""
     async with job.new_clerk() as clerk:
-        await driver.clear(clerk, job.workload)
+        await driver.clear(clerk, job.workload, job.insert_spans)
 
 
 def _with_watchdog(job: Job, on_interval: Callable[[int, Interval], None]) -> Callable[[int, Interval], None]:
@@ -186,6 +191,8 @@ def _collect(
                     if ready == len(pipes):
                         for worker_pipe in pipes:
                             worker_pipe.send(("go",))
+                case ("inserted", span):
+                    results.insert_span = max(results.insert_span, span)
                 case ("interval", index, data):
                     interval = Interval.decode(data)
                     results.add(index, interval)
@@ -273,7 +280,7 @@ def _with_tasks(job: Job, number: int, pipe: Connection[Any, Any]) -> float:
             await _prepare(clerk, source, job, number, pipe)
             _wait_at_barrier(pipe)
             return await driver.drive(
-                clerk, source, job.plan_for(number), _recorder(clerk.answered_by_group, pipe)
+                clerk, source, job.plan_for(number), _recorder(clerk.answered_by_group, source, pipe)
             )
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -292,12 +299,18 @@ def _with_threads(job: Job, number: int, pipe: Connection[Any, Any]) -> float:
         clerk.get(job.workload.prefix + b"\x00")
         _wait_at_barrier(pipe)
         return driver.drive_threads(
-            clerk, source, job.plan_for(number), _recorder(clerk.answered_by_group, pipe)
+            clerk, source, job.plan_for(number), _recorder(clerk.answered_by_group, source, pipe)
         )
 
 
-def _recorder(replies_by_group: Callable[[], dict[int, int]], pipe: Connection[Any, Any]) -> Recorder:
-    return Recorder(replies_by_group, lambda index, interval: pipe.send(("interval", index, interval.encode())))
+def _recorder(
+    replies_by_group: Callable[[], dict[int, int]], source: OperationGenerator, pipe: Connection[Any, Any]
+) -> Recorder:
+    def emit(index: int, interval: Interval) -> None:
+        pipe.send(("inserted", source.insert_span))
+        pipe.send(("interval", index, interval.encode()))
+
+    return Recorder(replies_by_group, emit)
 
 
 # ---- Overload tests

@@ -240,7 +240,7 @@ class Workload:
         Each phase of an overload test is such a run.
         """
         if not self.is_kept and self.shape != SPREAD:
-            return self  # The cleanup finds these keys by counting up from each of `PHASE_OFFSETS`.
+            return self  # The cleanup finds these keys by counting up from `insert_offset`.
         return replace(self, insert_offset=rng.randrange(MAX_INSERT_OFFSET))
 
     @property
@@ -339,8 +339,13 @@ class OperationGenerator:
             return self._only_kind
         return bisect_left(self._shares, self._rng.random() * self._shares[-1])
 
+    @property
+    def insert_span(self) -> int:
+        """All inserts of this worker so far have one of the first so many numbers, including failed ones."""
+        return self._inserted * self._workers
+
     def new_key(self) -> bytes:
-        number = self._first_insert + self._inserted * self._workers
+        number = self._first_insert + self.insert_span
         self._inserted += 1
         return self._key_of(number)
 

@@ -34,7 +34,7 @@ def test_the_deletes_do_not_look_like_sequential_keys(shape: str) -> None:
         return 1
 
     workload = Workload(*WORKLOADS["put"], keys=10_000, value_bytes=1, shape=shape)
-    asyncio.run(clear(cast(Any, SimpleNamespace(delete=delete, delete_prefix=delete)), workload))
+    asyncio.run(clear(cast(Any, SimpleNamespace(delete=delete, delete_prefix=delete)), workload, {}))
     assert len(set(deleted)) == len(deleted) > 9000
     assert not has_sequential_keys([deleted[start : start + 2000] for start in (6000, 4000, 2000)])
 

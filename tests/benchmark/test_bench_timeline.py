@@ -5,6 +5,7 @@ import threading
 from multiprocessing import Pipe
 from random import Random
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -116,23 +117,30 @@ def test_a_punctual_report_leaves_no_operation_to_an_outage():
 def test_each_phase_of_an_overload_test_inserts_new_keys_and_the_cleanup_finds_them(monkeypatch):
     stored = []
 
-    def run(job, *_):
-        source = OperationGenerator(job.workload.for_new_run(Random(1)), 0, 1, Random(1))
-        stored.extend(source.new_key() for _ in range(1100))
-        return results_of(interval_of(1.0, {1: len(stored)}))  # The throughput keeps growing.
+    def start_worker(args, **_):
+        job, _, pipe = args
+        source = OperationGenerator(job.workload, 0, 1, Random(1))
+        keys = [source.new_key() for _ in range(2700)]
+        stored.extend(keys[:100] + keys[2600:])  # The cluster has rejected the others.
+        recorder = workers._recorder(dict, source, pipe)
+        recorder.latencies[0] += [0.001] * len(stored)  # The throughput keeps growing.
+        pipe.send(("done", recorder.finish(0.1)))
+        return mock.Mock()
 
     async def delete(key):
         existed = key in left
         left.discard(key)
         return existed
 
-    monkeypatch.setattr(workers, "run", run)
+    context = SimpleNamespace(Pipe=Pipe, Process=start_worker)
+    monkeypatch.setattr(workers.multiprocessing, "get_context", lambda method: context)
     workload = Workload(parse_mix("insert=1"), "uniform", 10, 1, "time")
     job = workers.Job(("x:1",), workload, LoadPlan(1, None, 1.0, None, 0, "leader"), False, False, 1, 1)
     workers.run_at_multiple(2, job, print, print)
     left = set(stored)
     assert sorted(left) == stored, "the keys are different, and still sequential"
-    assert asyncio.run(clear(SimpleNamespace(delete=delete), workload)) == len(stored) == 7 * 1100
+    deleted = asyncio.run(clear(SimpleNamespace(delete=delete), workload, job.insert_spans))
+    assert deleted == len(stored) == 7 * 200
 
 
 def test_the_lines_show_a_stall_a_new_group_and_the_last_operations(capsys):

@@ -58,7 +58,7 @@ async def test_every_shape_leaves_the_keys_of_that_shape_as_they_were(world):
         mix = ALL_KINDS if shape == "decimal" else f"{ALL_KINDS},insert=0"
         workload = workload_of(mix, shape=shape, distribution="latest")
         await run(clerk, workload, 80, load=True)
-        assert await clear(clerk, workload) > 0
+        assert await clear(clerk, workload, {workload.insert_offset: 0}) > 0
         assert await dump(clerk) == before, shape
 
 
@@ -140,7 +140,7 @@ async def test_each_kind_of_operation_counts_its_misses_and_bytes(world):
     ]:
         mistyped = workload_of(f"{kind}=1", keys=1, name="mien")
         assert await run(clerk, mistyped, 1, load=False) == missed, kind
-        await clear(clerk, mistyped)
+        await clear(clerk, mistyped, {})
         assert await run(clerk, workload_of(f"{kind}=1", keys=1), 1, load=False) == found, kind
 
 

@@ -302,13 +302,13 @@ def test_after_ctrl_c_bench_reports_its_results_and_its_keys_can_be_removed(live
         async with live.async_clerk() as clerk:
             written = await clerk.count()
             await clerk.put("!!/other/1", "stays")
-            assert await clear(clerk, workload) == written == 50
+            assert await clear(clerk, workload, job.insert_spans) == written == 50
             assert [key async for key in clerk.scan(keys_only=True)] == [b"!!/other/1"], "no run has left keys"
             await clerk.delete("!!/other/1")
             like_users = Workload(parse_mix("insert=1"), "uniform", 5, 1, "user")
             for number in (0, 4, 5, 900):  # The run inserted two of these.
                 await clerk.put(like_users.key_function()(number), "x")
-            assert await clear(clerk, like_users) == 4 and await clerk.count() == 0
+            assert await clear(clerk, like_users, {0: 0}) == 4 and await clerk.count() == 0
 
     asyncio.run(scenario())
 
