@@ -90,3 +90,12 @@ async def test_the_order_of_the_status_does_not_depend_on_the_order_of_the_servi
         assert list(server.status().as_json()) == keys
     expected = [key for key in KEY_ORDER[KEY_ORDER.index("gid") :] if key != "floor_obstacles"]  # It has none.
     assert keys[keys.index("gid") :] == expected
+
+
+@in_world(**ONE_REPLICA)
+async def test_a_malformed_write_is_logged_but_the_empty_one_of_a_proxy_is_not(world):
+    server = world.of(1)[0].group
+    for payload, warnings in (b"", 0), (b"x", 1):
+        with mock.patch("shardkv.server.group.log") as log:
+            assert parse_reply(await server.handle("kv.write", payload))[0] is Code.BAD_REQUEST
+        assert log.warning.call_count == warnings
