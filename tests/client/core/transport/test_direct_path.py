@@ -382,9 +382,12 @@ def test_a_write_is_applied_at_most_once_and_in_order_wherever_a_signal_hits(
     seen = set()
     for number in count():
         until(lambda: is_direct(clerk, lambda: clerk.delete("key")), seconds=15, poll_seconds=0.0005)
+        completed = path_of(clerk).completed.total()
         with suppress(KeyboardInterrupt):
             if not at_instruction(number, handler, lambda: clerk.append("key", "first;")):
-                break
+                if path_of(clerk).completed.total() > completed:
+                    break
+                continue  # The core has sent this write, for which the caller needs fewer instructions.
         clerk.append("key", "next;")
         seen.add(clerk.get("key"))
     assert seen == allowed
