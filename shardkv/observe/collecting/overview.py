@@ -56,6 +56,7 @@ STATUS_TIMEOUT_SECONDS = 1.0
 POLL_INTERVAL_SECONDS = 0.1, 1.0
 # Between those bounds, the interval is this fraction of the elapsed time, so it prolongs a wait only slightly.
 POLL_FRACTION = 0.1
+ELECTION_SECONDS = 5.0  # A wait skips an unrelated shard only if a new fault holds it up for this long.
 # With more shards, the views for people and the metrics use brief statuses (`wire/brief_status.py`).
 MAX_LISTED_SHARDS = 1000
 
@@ -612,12 +613,16 @@ async def wait_until_served(
     awaited = awaited or AwaitedShards()
     loop = asyncio.get_running_loop()
     started_at = loop.time()
+    skips_from = started_at  # A fault that begins during the wait may be only an election.
     while True:
         overview = await fetch()
         serving, total = overview.served_counts()
         on_progress(serving, total)
         awaited.update(overview)
-        if not awaited.ids and (not all_replicas or overview.replicas_know_users()):
+        if not awaited.skipped:
+            skips_from = min(loop.time() + ELECTION_SECONDS, started_at + timeout)
+        is_done = not awaited.ids and (not awaited.skipped or loop.time() >= skips_from)
+        if is_done and (not all_replicas or overview.replicas_know_users()):
             return True
         elapsed = loop.time() - started_at
         if elapsed >= timeout or not overview.config.groups:  # Without a group, waiting cannot help.
