@@ -60,12 +60,12 @@ class Load:
 
     async def lowest_rate(self, seconds):
         """Return the fewest calls that complete in any of the next seconds."""
-        rates = []
-        for _ in range(seconds):
-            before, began = self.completed, world_time()
-            await asyncio.sleep(1)
-            rates.append((self.completed - before) / (world_time() - began))
-        return min(rates)
+        return min([await self.rate(1) for _ in range(seconds)])
+
+    async def rate(self, seconds):
+        before, began = self.completed, world_time()
+        await asyncio.sleep(seconds)
+        return (self.completed - before) / (world_time() - began)
 
 
 async def peak_rate(world, call):
@@ -208,8 +208,10 @@ async def test_a_crowd_queues_again_after_an_outage_has_made_all_of_it_try_at_on
         await world.crash(leader)
         await asyncio.sleep(0.6 * TIMEOUT)
         await world.start(leader)
-        await asyncio.sleep(TIMEOUT)
-        assert await load.lowest_rate(3) >= peak / 2
+        # The attempts without a turn have one timeout for their read, and another for their commit.
+        await asyncio.sleep(2 * TIMEOUT)
+        # They then queue together, so their timers fire together too. This is the period of those timers.
+        assert await load.rate(TIMEOUT / 2) >= peak / 2
 
 
 @pytest.mark.costly
