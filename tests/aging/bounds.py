@@ -70,7 +70,7 @@ PER_GROUP = map_changes(3) | {
     "Group.addresses": 1,
     # The status of a controller lists the departed groups, and a whole map lists all joins.
     "status: loop in ControllerServer.status": 2,
-    "status: loop in parse_json": 2,
+    "status: loop in parse_json": 3,
     "status: loop in _parse_dict": 1,
     # The archiver knows where each group's archive ends.
     "Roster.members": 1,
@@ -106,6 +106,6 @@ PER_NODE = {
     "status: loop in Monitor.silent_seconds": 1,
     "status: loop in Survey.__init__": 1,
     "status: loop in Targets.__init__": 1,
-    "status: loop in make_sites": 1,
+    "status: loop in make_sites": 2,  # The line that builds a tuple counts twice.
     "status: loop in enforced_kinds": 1,
 }

@@ -28,7 +28,7 @@ AS_OWNER = f"""
 # This is `recover`, but it freezes once it has changed its first directory.
 FREEZING_RECOVER = """
 import os, signal
-from shardkv.admin import recovery
+from shardkv.admin.members import recovery
 from shardkv.cli.main import main
 change = recovery._make_only_voter
 async def change_and_freeze(*arguments):

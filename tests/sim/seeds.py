@@ -17,6 +17,7 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from itertools import islice, takewhile
 from math import inf
+from multiprocessing import get_context
 from typing import NoReturn
 
 RunSeed = Callable[[int], Counter[str] | None]
@@ -132,7 +133,8 @@ def _results(
         return
     running: dict[Future[Counter[str] | Failure], int] = {}
     try:
-        with ProcessPoolExecutor(workers) as pool:
+        # A forked worker has the caller's modules, including any planted faults.
+        with ProcessPoolExecutor(workers, get_context("fork")) as pool:
             while True:
                 for seed in islice(seeds, workers - len(running)):
                     running[pool.submit(_attempt, run_seed, seed)] = seed
