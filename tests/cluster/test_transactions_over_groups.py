@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pickle
 from collections.abc import Awaitable
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -111,9 +112,11 @@ async def test_keys_of_a_dead_clerk_are_released(world: World) -> None:
     """
     reader = world.clerk(2.0)
     keys, seen = [b"\x01", b"\x50", b"\x90", b"\xf0"], set()
-    for tenths in (5, 15, 20, 25, 30, 35, 40, 60):
-        clerk, value = world.clerk(), b"%d" % tenths
+    for number, (tenths, reaches_all) in enumerate(product((5, 15, 20, 25, 30, 35, 40, 60), (True, False))):
+        clerk, value = world.clerk(), b"%d" % number
         await clerk.get(keys[0])  # This loads the shard map.
+        if not reaches_all:
+            world.network.partition(list(world.clerk_hosts), [each.address for each in world.of(2)])
         steps = clerk.atomic()
         for key in keys:
             steps.put(key, value)
@@ -122,6 +125,7 @@ async def test_keys_of_a_dead_clerk_are_released(world: World) -> None:
         await world.kill_clerk(clerk)
         await asyncio.gather(commit, return_exceptions=True)
         await asyncio.sleep(0.05)  # Let the frames in flight arrive.
+        world.network.heal()
         found = await reader.multi_get(keys)
         assert len(set(found.values())) == 1, found
         seen.add(found[keys[0]] == value)
