@@ -80,9 +80,10 @@ def _notify(text: str) -> None:
 
 def _parse_encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
     try:
-        "".encode(name or "utf-8")  # Unlike `lookup`, this rejects codecs that are not for text, such as hex.
+        # Unlike `lookup`, this rejects codecs that are not for text files, such as hex and idna.
+        b"a".decode(name or "utf-8", "replace")
         return name and codecs.lookup(name).name
-    except LookupError:
+    except LookupError, UnicodeError:
         raise click.BadParameter(f"unknown encoding {name!r}: try utf-8, cp1252 or latin-1") from None
 
 
