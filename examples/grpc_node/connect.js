@@ -44,7 +44,9 @@ export function connect(proto, addresses, { pingTimeoutMs = 20_000 } = {}) {
   const options = { ...CHANNEL_OPTIONS, "grpc.keepalive_timeout_ms": pingTimeoutMs };
   const hosts = addresses.split(",").map((address) => address.split(":")[0]);
   if (hosts.every(isIPv4)) {
-    return new KV(`ipv4:${addresses}`, credentialsFor(hosts), options);
+    // Node.js refuses an IP address as the server name of TLS. Certificates are still checked against `hosts`.
+    const withName = { ...options, "grpc.ssl_target_name_override": "shardkv" };
+    return new KV(`ipv4:${addresses}`, credentialsFor(hosts), withName);
   }
   if (hosts.length > 1) {
     throw new Error(`cannot connect to ${addresses}: give one DNS name, or a list of IPv4 addresses`);
