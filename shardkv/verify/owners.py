@@ -148,7 +148,7 @@ class Owner:
                 await self._shared.pacer.wait_for_turn(self._calls or ROUND_CALLS)
             if not self.is_ending:
                 await self._attempt(self._round)
-        while self.may_have_keys:
+        while self.may_have_keys or self._has_timed_out():  # Only a reply shows that an outage has ended.
             await self._attempt(self._finish)
         self._shared.probes.discard(self)
 

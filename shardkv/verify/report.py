@@ -160,7 +160,7 @@ class Report:
             "counts": asdict(self.counts) | {"outages": self._outages, "violations": self.violations.total()},
             "violations": self._evidence,
             "groups": [
-                {"gid": gid, "longest_outage_seconds": round(seconds, 1)}
+                {"gid": gid, "longest_outage_seconds": round(seconds, 1), "is_down": gid in self._outages_since}
                 for gid, seconds in sorted(self.longest_outages.items())
             ],
             "shards": self.checked_shards,

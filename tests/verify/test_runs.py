@@ -169,6 +169,16 @@ async def test_a_dead_group_gives_no_verdict_in_time_and_does_not_starve_the_oth
     assert deleted and error is None and await stored_keys(world) == []
 
 
+@small_world
+async def test_the_outage_of_a_group_that_was_dead_from_the_start_does_not_end(world):
+    world.kill(world.of(2)[0])
+    run = await start(world, 3.0)
+    report = await run
+    assert report.verdict == "none" and not run.printed("the outage of group 2 has ended")
+    assert [each["is_down"] for each in report.as_json()["groups"]] == [False, True]
+    assert [line for line in report.summary() if line.startswith("group 2") and "has not recovered" in line]
+
+
 @pytest.mark.costly
 @small_world
 async def test_a_violation_outranks_a_dead_group(world):
