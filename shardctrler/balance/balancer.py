@@ -121,8 +121,9 @@ class Balancer:
     async def _record_heat(self, loads: LoadStatistics, now_ms: int) -> None:
         shards = self._machine.config.in_order
         wall_ms = self._replica.wall_ms()
-        for _ in self._heat.record_column(now_ms, shards, loads.last_load, loads.total_work, wall_ms):
+        for _ in self._heat.record_column(now_ms, shards, loads.column_load, loads.total_work, wall_ms):
             await asyncio.sleep(0)
+        loads.end_column()
 
     def _decide_if_due(self, loads: LoadStatistics, now_ms: int) -> None:
         """Make a decision for the whole cluster, at most once per window."""

@@ -64,8 +64,8 @@ class HeatMap:
         total: float,
         wall_ms: int = 0,
     ) -> Iterator[None]:
-        """Add a column with the shards' current loads, whose sum is `total`. It yields regularly, because the
-        map may have 100,000 shards.
+        """Add a column with the shards' mean loads, whose sum is about `total`. It yields regularly, because
+        the map may have 100,000 shards.
         """
         column = Column(now_ms, wall_ms or now_ms, [])
         # Append it first, so that `is_due` does not start another column meanwhile.

@@ -105,7 +105,18 @@ def test_earlier_samples_locate_a_light_load_until_it_ends():
         (9.0, (b"a",), (b"a",)), (9.0, (b"b",), (b"b", b"a")), (900.0, many, many), (0.0, (), ()),
     ]:  # fmt: skip
         loads.add_report(1, Window(1, 1.0, work, 0, {1: ShardLoad(work, 0, keys)}), 0)
-        assert loads.last_load(shard).keys == kept
+        assert loads.column_load(shard).keys == kept
+        loads.end_column()
+
+
+def test_a_column_shows_a_burst_that_has_ended_before_its_last_report():
+    loads, shard = LoadStatistics(0), Shard(1, b"", b"")
+    for seconds, work, keys in (2.0, 0.0, ()), (2.0, 150.0, (b"burst",)), (6.0, 0.0, ()):
+        loads.add_report(1, Window(1, seconds, work, 0, {1: ShardLoad(work, 0, keys)}), 0)
+    assert loads.column_load(shard) == ShardLoad(30.0, 0, (b"burst",))
+    loads.end_column()
+    loads.add_report(1, Window(1, 6.0, 0.0, 0, {1: ShardLoad(0.0, 0)}), 0)
+    assert loads.column_load(shard) == ShardLoad(0.0, 0)
 
 
 @pytest.mark.costly
@@ -132,15 +143,16 @@ def test_a_shard_that_is_copied_or_was_just_split_keeps_its_load() -> None:
     loads.add_report(1, Window(1, 1.0, 40.0, 0, {1: ShardLoad(40.0, 0, keys)}), 0)
     loads.add_report(2, Window(1, 1.0, 0.0, 0, {}), 0)
     copied = Shard(1, b"", b"", gid=2, holder=1)  # Group 2 has not received the shard yet.
-    assert not list(heat.record_column(0, [copied], loads.last_load, loads.total_work))
+    assert not list(heat.record_column(0, [copied], loads.column_load, loads.total_work))
     split = [Shard(1, b"", b"20", gid=1), Shard(2, b"20", b"40", gid=2), Shard(3, b"40", b"", gid=2)]
-    assert not list(heat.record_column(10_000, split, loads.last_load, loads.total_work))
+    assert not list(heat.record_column(10_000, split, loads.column_load, loads.total_work))
     assert heat.grid(split) == ([b"", b"20", b"40"], [[10.0, 20.0, 10.0]] * 2)
 
     # Once the new shards have reports, the earlier samples of the old one no longer count for them.
+    loads.end_column()
     loads.add_report(1, Window(2, 1.0, 50.0, 0, {1: ShardLoad(50.0, 0)}), 0)
     loads.add_report(2, Window(2, 1.0, 0.0, 0, dict.fromkeys((2, 3), ShardLoad(0.0, 0))), 0)
-    assert not list(heat.record_column(20_000, split, loads.last_load, loads.total_work))
+    assert not list(heat.record_column(20_000, split, loads.column_load, loads.total_work))
     assert heat.grid(split)[1][-1] == [50.0, 0.0, 0.0]
 
 
