@@ -248,3 +248,17 @@ async def test_the_command_waits_for_neither_the_hour_nor_a_hold(cluster):
     raised = json.loads((await cluster.type("admin", "raise-level", "-o", "json")).stdout)
     assert raised["groups"] == [{"gid": gid, "level": NEW[gid], "changed": gid != 1} for gid in NEW]
     assert await cluster.levels_after(0) == NEW
+
+
+@sim.in_world(groups=(1,), controllers=1, replicas=1, shards=2)
+async def test_a_joining_group_is_not_taken_for_an_unfinished_upgrade(world):
+    await world.wait_for_levels()
+    await world.start_group(2)
+    world.network.partition([world.of(2)[0].address], [world.of(0)[0].address])
+    await world.join(2)
+    overview = await world.overview()
+    assert levels.levels_json(overview)["groups"]["2"] < LEVEL
+    assert len(levels.describe_levels(overview)) == 1 and not levels.levels_json(overview)["switched_off"]
+    world.network.heal()
+    await world.settle()
+    assert levels.levels_json(await world.overview())["groups"]["2"] == LEVEL

@@ -29,7 +29,15 @@ def levels_in(overview: Overview) -> dict[Gid, int]:
 
 def lagging_groups(overview: Overview) -> list[Gid]:
     """The groups that are known to be below the newest level."""
-    return [gid for gid, level in levels_in(overview).items() if level < newest_level(gid)]
+    levels = levels_in(overview)
+    return [gid for gid in levels if levels[gid] < newest_level(gid) and not _is_joining(overview, gid)]
+
+
+def _is_joining(overview: Overview, gid: Gid) -> bool:
+    """A new group adopts the cluster's level before it learns of its join."""
+    group = overview.config.groups.get(gid)
+    statuses = reachable(overview.replicas(gid)).values()
+    return group is not None and all(status.config_num < group.joined for status in statuses)
 
 
 async def add_bystanders(overview: Overview, dialer: Dialer, timeout: float = STATUS_TIMEOUT_SECONDS) -> None:
