@@ -195,7 +195,8 @@ function groupCard({gid, replicas, notes, is_leaving: isLeaving}, load) {
   let line = "They keep the shard map and the users.";
   if (gid && !hasLeader && load.shards) title.append(element("span", plural(load.shards, "shard"), "quiet"));
   if (gid && hasLeader) {
-    const contents = [plural(load.shards, "shard"), `${measured(short, load.keys, load)} keys`, measured(size, load.size, load),
+    const keys = `${measured(short, load.keys, load)} ${load.keys === 1 ? "key" : "keys"}`;
+    const contents = [plural(load.shards, "shard"), keys, measured(size, load.size, load),
       ...load.locks ? [plural(load.locks, "lock")] : [], ...watchers ? [plural(watchers, "watcher")] : []];
     title.append(element("span", contents.join(" · "), "quiet"));
     const rate = (name, perSecond, p99) => `${short(perSecond)} ${name}/s${p99 === null ? "" : `, p99 ${ms(p99)}`}`;
