@@ -84,7 +84,8 @@ class ShardAdmin(AdminDriver):
         """Remove groups, whose shards move to the others. Stop one only once it is in `status().can_stop`.
 
         `wait` also waits for the snapshots, backups and archiver that still read from the groups.
-        `force` removes even the last group, one that is down, or one whose data does not fit elsewhere.
+        `force` removes even the last group, one that is down while a shard moves to it, or one whose data does
+        not fit elsewhere.
         """
         request = pb.AdminRequest(leave=pb.Leave(gids=gids, force=force))
         return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))

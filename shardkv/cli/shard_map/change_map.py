@@ -310,7 +310,7 @@ def _start_departed(join: pb.Join, dry_run: bool) -> None:
     "--force",
     is_flag=True,
     help="Remove the last group too: no shard serves until another group joins. "
-    "Remove a group that is down even if it may have the only data of a shard. "
+    "Remove a group that is down even if a shard that is moving to it cannot return. "
     "Remove a group even if its data does not fit on the other groups' disks.",
 )
 @click.option(

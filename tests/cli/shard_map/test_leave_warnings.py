@@ -35,6 +35,22 @@ def test_a_leave_warns_only_if_a_target_has_no_leader(lost):
     scenario()
 
 
+@pytest.mark.parametrize("has_data", [True, False])
+def test_the_leave_of_a_dead_group_warns_only_if_it_has_data(has_data):
+    @in_world(groups=(1, 2) if has_data else (1,), controllers=1, replicas=1, shards=2, preflight=True)
+    async def scenario(world):
+        await world.start_group(2)
+        world.kill(world.of(2)[0])
+        if not has_data:
+            await world.join(2)
+        await asyncio.sleep(5)
+        result = await Console(world).type("admin", "leave", "2")
+        assert result.exit_code == 0, result.output
+        assert ("its shards stay unavailable" in result.stderr) == has_data, result.output
+
+    scenario()
+
+
 @with_nodes(slots=(2, 2, 2), preflight=True)
 async def test_a_leave_on_nodes_warns_of_a_target_that_is_down(world):
     await world.settle()
