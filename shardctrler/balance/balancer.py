@@ -101,7 +101,8 @@ class Balancer:
             self._loads.add_report(report.gid, window_from_report(report, config, now_ms), now_ms)
         elif report.gid in self._machine.known_groups:
             self._loads.liveness.record_report(report.gid, now_ms, waiting=_waiting_partners(report))
-        if self._heat.is_due(now_ms) and (self._heat_task is None or self._heat_task.done()):
+        is_due = self._heat.is_due(now_ms, self.window_ms, len(config.by_id))
+        if is_due and (self._heat_task is None or self._heat_task.done()):
             self._loads.prune(config.groups, config.by_id, now_ms)  # This also runs while balancing is off.
             self._heat_task = asyncio.get_running_loop().create_task(self._record_heat(self._loads, now_ms))
         self._decide_if_due(self._loads, now_ms)
@@ -121,9 +122,8 @@ class Balancer:
     async def _record_heat(self, loads: LoadStatistics, now_ms: int) -> None:
         shards = self._machine.config.in_order
         wall_ms = self._replica.wall_ms()
-        for _ in self._heat.record_column(now_ms, shards, loads.column_load, loads.total_work, wall_ms):
+        for _ in self._heat.record(now_ms, shards, loads.last_load, loads.total_work, wall_ms):
             await asyncio.sleep(0)
-        loads.end_column()
 
     def _decide_if_due(self, loads: LoadStatistics, now_ms: int) -> None:
         """Make a decision for the whole cluster, at most once per window."""

@@ -1,9 +1,10 @@
 """The heat map of the load over keys and time, downsampled to a small grid. Pure.
 
-A column is a period of time, and holds its load as *points*: the sampled keys of the shards, each with its
-share of the load. A shard without samples is one point at its start. When there are too many columns, they are
-merged in pairs, and later columns cover twice the time. So a quarter of an hour is shown in steps of 10 s, and
-a day in steps of about a quarter of an hour.
+A column is a period of time, and holds its mean load as *points*: the sampled keys of the shards, each with
+its share of the load. A shard without samples is one point at its start. The mean is over *readings* of all
+shards' loads, which are as frequent as the groups' reports unless the map is large. When there are too many
+columns, they are merged in pairs, and later columns cover twice the time. So a quarter of an hour is shown in
+steps of 10 s, and a day in steps of about a quarter of an hour.
 
 A cell of the grid is the sum of the points in its row. The rows are the shards, or equally many shards each.
 They are not cut to equal loads, because all would then have the same colour. To name the keys of a busy row,
@@ -34,7 +35,8 @@ MAX_HOT_PREFIXES = 4  # This many of the busiest rows may be divided at a prefix
 HOT_FRACTION = 0.8  # A prefix needs this much of its row's load, so that it is drawn as dark as the row.
 MIN_HOT_WORK = 64.0  # A row with less work per second has too few samples to show a prefix.
 SEARCHED_COLUMNS = 8  # The search for a prefix reads this many of a row's busiest columns.
-SHARDS_PER_YIELD = 250  # `HeatMap.record_column` yields after this many shards.
+SHARDS_PER_YIELD = 250  # `HeatMap.record` yields after this many shards.
+READING_MS_PER_SHARD = 2  # Each shard lengthens the pause between two readings, which bounds their cost.
 
 Point = tuple[bytes, float]  # A key and a load.
 
@@ -52,11 +54,18 @@ class HeatMap:
     def __init__(self) -> None:
         self.step_ms = FIRST_STEP_MS
         self.columns: list[Column] = []
+        self._read_at_ms = 0  # The time of the last reading.
+        self._covered_ms = 0  # The time for which the readings of the last column stand.
 
-    def is_due(self, now_ms: int) -> bool:
+    def is_due(self, now_ms: int, window_ms: int, shards: int) -> bool:
+        """Whether to take a reading. Two in each window miss no report."""
+        pause_ms = max(window_ms // 2, READING_MS_PER_SHARD * shards)
+        return self._needs_column(now_ms) or now_ms >= self._read_at_ms + pause_ms
+
+    def _needs_column(self, now_ms: int) -> bool:
         return not self.columns or now_ms >= self.columns[-1].at_ms + self.step_ms
 
-    def record_column(
+    def record(
         self,
         now_ms: int,
         shards: Sequence[Shard],
@@ -64,12 +73,9 @@ class HeatMap:
         total: float,
         wall_ms: int = 0,
     ) -> Iterator[None]:
-        """Add a column with the shards' mean loads, whose sum is about `total`. It yields regularly, because
-        the map may have 100,000 shards.
+        """Add a reading of the shards' current loads, whose sum is `total`. It yields regularly, because the
+        map may have 100,000 shards. Only one call may run at a time.
         """
-        column = Column(now_ms, wall_ms or now_ms, [])
-        # Append it first, so that `is_due` does not start another column meanwhile.
-        self.columns.append(column)
         points: list[Point] = []
         for count, shard in enumerate(shards, 1):
             load = load_of(shard)
@@ -82,7 +88,18 @@ class HeatMap:
                     _append_point(points, key, load.work / len(keys), total / POINTS_PER_COLUMN)
             if count % SHARDS_PER_YIELD == 0:
                 yield
-        column.points.extend(average_points([points]))
+        self._add_reading(now_ms, wall_ms or now_ms, points)
+
+    def _add_reading(self, now_ms: int, date_ms: int, points: list[Point]) -> None:
+        """A reading stands for the time since the previous one."""
+        weight_ms = max(1, now_ms - self._read_at_ms) if self.columns else 1
+        if self._needs_column(now_ms):
+            self.columns.append(Column(now_ms, date_ms, []))
+            self._covered_ms = 0
+        column = self.columns[-1]
+        column.points[:] = average_points([column.points, points], [self._covered_ms, weight_ms])
+        self._read_at_ms = now_ms
+        self._covered_ms += weight_ms
         if len(self.columns) > MAX_COLUMNS:
             pairs = zip(self.columns[::2], self.columns[1::2], strict=False)
             left = self.columns[-1:] if len(self.columns) % 2 else []
@@ -132,9 +149,11 @@ def _append_point(points: list[Point], key: bytes, work: float, max_work: float)
         points.append((key, work))
 
 
-def average_points(columns: Sequence[list[Point]]) -> list[Point]:
+def average_points(columns: Sequence[list[Point]], weights: Sequence[int] = ()) -> list[Point]:
     """The mean load of these columns, in at most 2 * POINTS_PER_COLUMN + 1 points."""
-    points = sorted((key, work / len(columns)) for column in columns for key, work in column)
+    weights = weights or [1] * len(columns)
+    shares = zip(columns, [weight / sum(weights) for weight in weights], strict=True)
+    points = sorted((key, work * share) for column, share in shares for key, work in column)
     max_work = _work(points) / POINTS_PER_COLUMN
     joined: list[Point] = []
     for key, work in points:

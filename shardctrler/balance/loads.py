@@ -112,10 +112,6 @@ class Peak:
     last_work: float = 0.0
     last_keys: tuple[bytes, ...] = ()
     since_ms: int = 0  # When this leader got the first report of the shard.
-    # The work units and the seconds of its reports for one column of the heat map, and that column's number.
-    column_work: float = 0.0
-    column_seconds: float = 0.0
-    column: int = 0
 
     @property
     def work(self) -> float:
@@ -132,7 +128,6 @@ class LoadStatistics:
         self.windows: dict[Gid, deque[Window]] = {}
         self.peaks: dict[ShardId, Peak] = {}
         self.liveness = Liveness(now_ms, new)
-        self._column = 0  # The number of the heat map's column to which reports now count.
 
     def add_report(self, gid: Gid, window: Window, now_ms: int) -> None:
         """Add a group's report, and update its liveness and the peaks of its shards."""
@@ -165,27 +160,14 @@ class LoadStatistics:
                 peak.works = (load.work, *peak.works[1:])
             peak.size = load.size
             peak.last_work = load.work
-            if peak.column != self._column:
-                peak.column, peak.column_work, peak.column_seconds = self._column, 0.0, 0.0
-            peak.column_work += load.work * window.seconds
-            peak.column_seconds += window.seconds
             # One window of a light load has too few samples for the heat map, so earlier ones fill them up.
-            earlier = peak.last_keys[: max(0, MIN_HEAT_SAMPLES - len(load.keys))] if peak.column_work else ()
+            earlier = peak.last_keys[: max(0, MIN_HEAT_SAMPLES - len(load.keys))] if load.work else ()
             peak.last_keys = load.keys + earlier
 
-    def column_load(self, shard: Shard) -> ShardLoad | None:
-        """A shard's mean load since `end_column`, or in the last column for which it was reported.
-
-        During a migration, the target does not report the shard yet.
-        """
+    def last_load(self, shard: Shard) -> ShardLoad | None:
+        """The last reported load of a shard. During a migration, the target does not report the shard yet."""
         peak = self.peaks.get(shard.id)
-        if peak is None or not peak.column_seconds:
-            return None
-        return ShardLoad(peak.column_work / peak.column_seconds, peak.size, peak.last_keys)
-
-    def end_column(self) -> None:
-        """Count further reports for the next column of the heat map."""
-        self._column += 1
+        return ShardLoad(peak.last_work, peak.size, peak.last_keys) if peak is not None else None
 
     def shard_loads(self, shards: Collection[ShardId]) -> dict[ShardId, float]:
         """The last load of each of these shards. If the clients are pausing, the recent peaks stand in for it.

@@ -369,7 +369,7 @@ def test_the_heat_map_names_each_range_of_keys(browser: webdriver.Chrome) -> Non
         WebDriverWait(browser, 30).until(lambda _: "No load has been measured" in text_of(browser, "#caption"))
         assert not browser.find_element(By.ID, "heat").is_displayed()
         for now_ms in (0, 10_000):
-            list(heat.record_column(now_ms, shards, lambda shard: ShardLoad(100.0 * shard.id, 0), 1000.0))
+            list(heat.record(now_ms, shards, lambda shard: ShardLoad(100.0 * shard.id, 0), 1000.0))
         browser.refresh()
         WebDriverWait(browser, 30).until(lambda _: browser.find_element(By.ID, "heat").is_displayed())
         assert text_of(browser, "#keys").split() == [*(f"…\\x0{n}/<i>" for n in (3, 2, 1)), "first", "key"]

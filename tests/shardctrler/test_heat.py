@@ -40,7 +40,7 @@ def config_at(*boundaries: bytes) -> Config:
 
 def note(heat: HeatMap, now_ms: int, config: Config, loads: dict[int, ShardLoad]) -> None:
     total = sum(load.work for load in loads.values())
-    assert not list(heat.record_column(now_ms, config.in_order, lambda shard: loads.get(shard.id), total))
+    assert not list(heat.record(now_ms, config.in_order, lambda shard: loads.get(shard.id), total))
 
 
 def rows_of(config, loads):
@@ -105,25 +105,36 @@ def test_earlier_samples_locate_a_light_load_until_it_ends():
         (9.0, (b"a",), (b"a",)), (9.0, (b"b",), (b"b", b"a")), (900.0, many, many), (0.0, (), ()),
     ]:  # fmt: skip
         loads.add_report(1, Window(1, 1.0, work, 0, {1: ShardLoad(work, 0, keys)}), 0)
-        assert loads.column_load(shard).keys == kept
-        loads.end_column()
-
-
-def test_a_column_shows_a_burst_that_has_ended_before_its_last_report():
-    loads, shard = LoadStatistics(0), Shard(1, b"", b"")
-    for seconds, work, keys in (2.0, 0.0, ()), (2.0, 150.0, (b"burst",)), (6.0, 0.0, ()):
-        loads.add_report(1, Window(1, seconds, work, 0, {1: ShardLoad(work, 0, keys)}), 0)
-    assert loads.column_load(shard) == ShardLoad(30.0, 0, (b"burst",))
-    loads.end_column()
-    loads.add_report(1, Window(1, 6.0, 0.0, 0, {1: ShardLoad(0.0, 0)}), 0)
-    assert loads.column_load(shard) == ShardLoad(0.0, 0)
+        assert loads.last_load(shard).keys == kept
 
 
 @pytest.mark.costly
+def test_a_column_has_the_mean_of_its_readings_and_keeps_a_burst_at_its_keys():
+    heat, config = HeatMap(), config_at(b"m")
+    quiet = {1: ShardLoad(0.0, 0), 2: ShardLoad(20.0, 0)}
+    note(heat, 0, config, quiet)
+    note(heat, 2000, config, quiet | {1: ShardLoad(900.0, 0, keys_below(b"burst/", 32))})
+    for now_ms in 3000, 9000, 10_000:
+        note(heat, now_ms, config, quiet)
+    rows, (first, second) = heat.grid(config.in_order)
+    assert {row: round(work) for row, work in zip(rows, first, strict=True) if work} == {
+        b"burst/": 200,
+        b"m": 20,
+    }
+    assert sum(second) == 20
+
+
+def test_readings_miss_no_report_unless_the_map_is_large():
+    heat = HeatMap()
+    note(heat, 5000, config_of(1), {})
+    assert [heat.is_due(now_ms, 1000, 16) for now_ms in (5499, 5500)] == [False, True]
+    assert [heat.is_due(now_ms, 1000, 100_000) for now_ms in (14_999, 15_000)] == [False, True]
+
+
 def test_a_day_of_a_large_shard_map_gives_a_small_heat_map() -> None:
     heat, config, rng = HeatMap(), config_of(200), Random(1)
     for minute in range(0, 24 * 60, 2):
-        if not heat.is_due(minute * 60_000):
+        if not heat.is_due(minute * 60_000, 10**9, 200):
             continue
         hot = 1 + minute * 200 // (24 * 60)
         keys = tuple(b"%05d/%d" % (hot - 1, rng.randrange(99)) for _ in range(20))
@@ -143,16 +154,15 @@ def test_a_shard_that_is_copied_or_was_just_split_keeps_its_load() -> None:
     loads.add_report(1, Window(1, 1.0, 40.0, 0, {1: ShardLoad(40.0, 0, keys)}), 0)
     loads.add_report(2, Window(1, 1.0, 0.0, 0, {}), 0)
     copied = Shard(1, b"", b"", gid=2, holder=1)  # Group 2 has not received the shard yet.
-    assert not list(heat.record_column(0, [copied], loads.column_load, loads.total_work))
+    assert not list(heat.record(0, [copied], loads.last_load, loads.total_work))
     split = [Shard(1, b"", b"20", gid=1), Shard(2, b"20", b"40", gid=2), Shard(3, b"40", b"", gid=2)]
-    assert not list(heat.record_column(10_000, split, loads.column_load, loads.total_work))
+    assert not list(heat.record(10_000, split, loads.last_load, loads.total_work))
     assert heat.grid(split) == ([b"", b"20", b"40"], [[10.0, 20.0, 10.0]] * 2)
 
     # Once the new shards have reports, the earlier samples of the old one no longer count for them.
-    loads.end_column()
     loads.add_report(1, Window(2, 1.0, 50.0, 0, {1: ShardLoad(50.0, 0)}), 0)
     loads.add_report(2, Window(2, 1.0, 0.0, 0, dict.fromkeys((2, 3), ShardLoad(0.0, 0))), 0)
-    assert not list(heat.record_column(20_000, split, loads.column_load, loads.total_work))
+    assert not list(heat.record(20_000, split, loads.last_load, loads.total_work))
     assert heat.grid(split)[1][-1] == [50.0, 0.0, 0.0]
 
 
