@@ -136,3 +136,23 @@ async def test_a_wait_includes_a_running_move_whose_percentage_survives_a_new_le
     assert result.exit_code == 0 and not (await world.overview()).unserved()
     shown = [int(each) for each in re.findall(r"keys, (\d+) % copied", result.stderr)]
     assert shown == sorted(shown) and len(set(shown)) > 3, result.stderr
+
+
+@in_world(groups=(1, 2, 3, 4), shards=4, replicas=1, controllers=1)
+async def test_a_wait_outlasts_a_brief_fault_of_a_running_move_beside_a_dead_group(world):
+    console, large, empty = Console(world), await shard_of(world, 1), await shard_of(world, 3)
+    dead = await shard_of(world, 4)
+    async with world.clerk().batch() as batch:
+        for number in range(400):
+            batch.put(large.start + b" %03d" % number, bytes(10_000))
+    assert (await console.type("admin", "move-rate", "0.2")).exit_code == 0
+    world.kill(world.of(4)[0])
+    await world.move(large.id, 2)
+    waiting = asyncio.ensure_future(console.type("admin", "move", str(empty.id), "1", "--wait"))
+    await asyncio.sleep(8)
+    await world.crash(world.of(2)[0])
+    await asyncio.sleep(2.5)
+    await world.start(world.of(2)[0])
+    result = await waiting
+    assert result.exit_code == 0 and "a fault holds up 1 unrelated shard;" in result.stderr
+    assert [shard.id for shard in (await world.overview()).unserved()] == [dead.id]

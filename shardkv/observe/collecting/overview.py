@@ -613,15 +613,17 @@ async def wait_until_served(
     awaited = awaited or AwaitedShards()
     loop = asyncio.get_running_loop()
     started_at = loop.time()
-    skips_from = started_at  # A fault that begins during the wait may be only an election.
+    skipped_from: dict[ShardId, float] = {}  # Until then, the wait still includes each skipped shard.
+    grace_seconds = 0.0  # Only a fault that begins during the wait may be a mere election.
     while True:
         overview = await fetch()
         serving, total = overview.served_counts()
         on_progress(serving, total)
         awaited.update(overview)
-        if not awaited.skipped:
-            skips_from = min(loop.time() + ELECTION_SECONDS, started_at + timeout)
-        is_done = not awaited.ids and (not awaited.skipped or loop.time() >= skips_from)
+        grace_end = min(loop.time() + grace_seconds, started_at + timeout)
+        skipped_from = {shard: skipped_from.get(shard, grace_end) for shard in awaited.skipped}
+        grace_seconds = ELECTION_SECONDS
+        is_done = not awaited.ids and all(at <= loop.time() for at in skipped_from.values())
         if is_done and (not all_replicas or overview.replicas_know_users()):
             return True
         elapsed = loop.time() - started_at
