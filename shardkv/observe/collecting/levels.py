@@ -34,10 +34,10 @@ def lagging_groups(overview: Overview) -> list[Gid]:
 
 
 def _is_joining(overview: Overview, gid: Gid) -> bool:
-    """A new group adopts the cluster's level before it learns of its join."""
+    """A new group adopts the cluster's level before it learns of its first join."""
     group = overview.config.groups.get(gid)
     statuses = reachable(overview.replicas(gid)).values()
-    return group is not None and all(status.config_num < group.joined for status in statuses)
+    return group is not None and all(not each.joined and each.config_num < group.joined for each in statuses)
 
 
 async def add_bystanders(overview: Overview, dialer: Dialer, timeout: float = STATUS_TIMEOUT_SECONDS) -> None:
