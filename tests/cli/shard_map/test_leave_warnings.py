@@ -46,7 +46,7 @@ def test_the_leave_of_a_dead_group_warns_only_if_it_has_data(has_data):
         await asyncio.sleep(5)
         result = await Console(world).type("admin", "leave", "2")
         assert result.exit_code == 0, result.output
-        assert ("its shards stay unavailable" in result.stderr) == has_data, result.output
+        assert ("any data that it has stays unavailable" in result.stderr) == has_data, result.output
 
     scenario()
 
