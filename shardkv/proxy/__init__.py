@@ -7,6 +7,7 @@ all permissions and quotas. It keeps nothing on disk, and any number of proxies 
     server.py       the base class of both proxies, with the listener
     tls_files.py    their TLS contexts
     logins.py       verifies logins, and keeps a clerk (`clerk.py`) for each
+    shared_calls.py lets concurrent callers share one such check
     probe.py        asks the cluster whether it accepts a login, or the proxy itself
     audit.py        records logins and denials with the callers' addresses
     monitoring.py   the common metrics, and the port that serves them

@@ -19,14 +19,15 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
-from weakref import WeakValueDictionary
 
 from shardkv.client.core.limits import FRESH_SECONDS
 from shardkv.client.errors import PermissionDenied, ShardKVError
 from shardkv.client.internal import ClerkInternals
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.proxy.probe import ClusterProbe, Verdict
+from shardkv.proxy.shared_calls import SharedCalls
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.interface import Dialer
@@ -96,8 +97,8 @@ class Logins[C: LoginClerk]:
         self._rejected_at: dict[Login | None, float] = {}  # The oldest comes first.
         self._grace_timers: dict[C, asyncio.TimerHandle] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        self._locks = WeakValueDictionary[Login | None, asyncio.Lock]()  # A login has one check at a time.
-        self._write_locks = WeakValueDictionary[Login | None, asyncio.Lock]()  # Those of `check_may_write`.
+        self._checks = SharedCalls[Login | None, int]()  # A login has one check at a time.
+        self._write_checks = SharedCalls[C, str]()
         self._checks_begun = 0  # Checks are numbered from 1, in the order in which they begin.
         self._check_slots = asyncio.Semaphore(OPTIONS.max_checks)
         self._limits = Limits()
@@ -220,28 +221,38 @@ class Logins[C: LoginClerk]:
 
         This is for a command that may end without a write. The groups check each real write in any case.
         """
-        async with self._write_locks.setdefault(clerk.acts_for, asyncio.Lock()):
-            if self._loop.time() < clerk.may_write_until or clerk not in self._dialers:
-                return
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(OPTIONS.recheck_seconds, clerk.timeout / 4)):
-                    if denial := await self._probe.write_denial(self._dialers[clerk]):
-                        raise PermissionDenied(denial)
-            clerk.may_write_until = self._loop.time() + OPTIONS.cache_seconds
+        if self._loop.time() < clerk.may_write_until:
+            return
+        if denial := await self._write_checks.join(clerk, partial(self._find_write_denial, clerk)):
+            raise PermissionDenied(denial)
+
+    async def _find_write_denial(self, clerk: C) -> str:
+        """The text of the denial, or "" if the login may write, or no server replies in time."""
+        if clerk not in self._dialers:
+            return ""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(OPTIONS.recheck_seconds, clerk.timeout / 4)):
+                if denial := await self._probe.write_denial(self._dialers[clerk]):
+                    return denial
+        clerk.may_write_until = self._loop.time() + OPTIONS.cache_seconds
+        return ""
 
     async def _check(self, login: Login | None) -> None:
-        """All callers that wait for a running check share the next one."""
-        checks_before = self._checks_begun
-        async with self._locks.setdefault(login, asyncio.Lock()):
-            if self._is_accepted_since(login, checks_before):
-                return
-            self._checks_begun += 1
-            number = self._checks_begun
-            if login in self._clerks:
-                self._record(login, await self._probe.ask(self._dialers[self._clerks[login]]), number)
-            elif not self._has_cached_verdict(login):
-                async with self._check_slots:
-                    await self._check_unknown(login, number)
+        """Wait for a check that begins after this call. All callers during a running one share the next."""
+        checks_before = number = self._checks_begun
+        while number <= checks_before:
+            number = await self._checks.join(login, partial(self._run_check, login))
+
+    async def _run_check(self, login: Login | None) -> int:
+        """Returns the number of the check."""
+        self._checks_begun += 1
+        number = self._checks_begun
+        if login in self._clerks:
+            self._record(login, await self._probe.ask(self._dialers[self._clerks[login]]), number)
+        elif not self._has_cached_verdict(login):
+            async with self._check_slots:
+                await self._check_unknown(login, number)
+        return number
 
     async def _check_unknown(self, login: Login | None, number: int) -> None:
         """If the login is valid, its clerk takes over the dialer of the check."""

@@ -169,7 +169,9 @@ async def test_a_login_fails_from_the_moment_of_its_removal(scene):
 async def test_a_confirmation_needs_a_check_that_began_later_and_shares_it(scene):
     login = (await scene.log_in("ada")).acts_for
     with mock.patch.object(ClusterProbe, "ask", autospec=True, side_effect=ClusterProbe.ask) as ask:
-        assert all(await asyncio.gather(*(scene.logins.confirm(login) for _ in range(50))))
+        first = asyncio.create_task(scene.logins.confirm(login))
+        await asyncio.sleep(0.0005)
+        assert all(await asyncio.gather(first, *(scene.logins.confirm(login) for _ in range(50))))
     assert ask.call_count == 2
     scene.silent = {CONTROLLER, REPLICA}
     assert not await scene.logins.confirm(login)
@@ -269,3 +271,61 @@ async def test_commands_share_a_check_for_writes_and_only_a_denial_fails_them(sc
             await scene.logins.check_may_write(clerk)
     await scene.logins.confirm(clerk.acts_for)
     await scene.logins.check_may_write(clerk)  # The login is rejected, and has no dialer any more.
+
+
+async def iterations_for(calls):
+    """The number of the event loop's iterations until all calls have ended, and their results."""
+    results, iterations = asyncio.gather(*calls, return_exceptions=True), 0
+    while not results.done():
+        await asyncio.sleep(0)
+        iterations += 1
+    return iterations, results.result()
+
+
+@pytest.mark.parametrize("denial", ["", "this user may only read"])
+def test_a_crowd_of_writers_passes_one_check_together(denial):
+    @in_scene()
+    async def scenario(scene):
+        async def write_denial(dialer):
+            await asyncio.sleep(0)
+            return denial
+
+        clerk = await scene.log_in("ada")
+        with mock.patch.object(ClusterProbe, "write_denial", side_effect=write_denial) as probe:
+            iterations, results = await iterations_for(scene.logins.check_may_write(clerk) for _ in range(1000))
+        assert probe.call_count == 1 and iterations < 20
+        assert {str(result or "") for result in results} == {denial}
+
+    scenario()
+
+
+@in_scene()
+async def test_a_crowd_of_logins_passes_one_check_together(scene):
+    async def ask(dialer):
+        await asyncio.sleep(0)
+        return Verdict.ACCEPTED
+
+    clerk = await scene.log_in("ada")
+    with mock.patch.object(ClusterProbe, "ask", side_effect=ask) as probe:
+        iterations, results = await iterations_for(scene.logins.confirm(clerk.acts_for) for _ in range(1000))
+    assert probe.call_count == 1 and iterations < 20 and set(results) == {True}
+
+
+@in_scene()
+async def test_a_check_goes_on_for_its_other_callers_and_ends_with_the_last(scene):
+    ended = []
+
+    async def ask(dialer):
+        try:
+            await asyncio.sleep(0.5)
+            return Verdict.ACCEPTED
+        finally:
+            ended.append(round(loop.time() - began, 1))
+
+    login, loop = (await scene.log_in("ada")).acts_for, asyncio.get_running_loop()
+    with mock.patch.object(ClusterProbe, "ask", side_effect=ask):
+        began = loop.time()
+        confirm = scene.logins.confirm
+        assert await asyncio.gather(confirm(login, 0.1), confirm(login, 1.0)) == [False, True]
+        assert await asyncio.gather(confirm(login, 0.1), confirm(login, 0.2)) == [False, False]
+    assert ended == [0.5, 0.7]
