@@ -13,7 +13,7 @@ from collections.abc import Hashable
 from contextlib import suppress
 from functools import cached_property
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, Literal, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from shardkv.client.namespace.comparison import claims_equality, differences
 from shardkv.client.namespace.type_schema import TypeSchema
@@ -24,12 +24,13 @@ if TYPE_CHECKING:
     from pydantic import TypeAdapter
     from typing_extensions import TypeForm
 
+V = TypeVar("V")
 # Earlier versions cannot report the fields that a model ignores.
 MIN_PYDANTIC = (2, 12)
 UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")  # The second is a dataclass's.
 
 
-class TypedJson[V]:
+class TypedJson(Generic[V]):
     """A codec that stores values of one type as JSON: `clerk.namespace("items/", codec=TypedJson(Item))`.
 
     The type is a pydantic model, a dataclass, or anything else that pydantic's `TypeAdapter` accepts, such as

@@ -9,7 +9,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property, partial
-from typing import Annotated, Any
+from typing import Annotated, Any, get_type_hints
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -394,3 +394,7 @@ def test_a_model_that_validates_by_name_is_stored_inside_a_deque_or_a_wrap_valid
     for value_type, value in [(deque[Note], deque([note])), (wrapped, note)]:
         codec = TypedJson(value_type)
         assert codec.decode(codec.encode(value)) == value
+
+
+def test_the_annotations_of_the_codec_can_be_evaluated():
+    assert get_type_hints(TypedJson.encode)["return"] is bytes
