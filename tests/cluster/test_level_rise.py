@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from shardkv.observe.collecting.controller_view import ControllerView
+from shardkv.observe.collecting.levels import lagging_groups
 from shardkv.observe.diagnosing import levels
 from shardkv.process.cluster_wide import level_raiser
 from shardkv.raft.replica import voters
@@ -262,3 +263,15 @@ async def test_a_joining_group_is_not_taken_for_an_unfinished_upgrade(world):
     world.network.heal()
     await world.settle()
     assert levels.levels_json(await world.overview())["groups"]["2"] == LEVEL
+
+
+@sim.in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
+async def test_a_group_that_joins_again_is_among_those_whose_level_must_rise(world):
+    await world.wait_for_levels()
+    await world.leave(2)
+    await world.settle()
+    world.network.partition([world.of(2)[0].address], [world.of(0)[0].address])
+    await world.join(2)
+    overview = await world.overview()
+    with mock.patch("shardkv.observe.collecting.levels.newest_level", return_value=LEVEL + 1):
+        assert 2 in lagging_groups(overview)
