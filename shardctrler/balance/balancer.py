@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import islice
 
 from shardkv.raft.errors import RaftError
@@ -122,7 +123,8 @@ class Balancer:
     async def _record_heat(self, loads: LoadStatistics, now_ms: int) -> None:
         shards = self._machine.config.in_order
         wall_ms = self._replica.wall_ms()
-        for _ in self._heat.record(now_ms, shards, loads.last_load, loads.total_work, wall_ms):
+        load_of = partial(loads.last_load, now_ms=now_ms)
+        for _ in self._heat.record(now_ms, shards, load_of, loads.total_work, wall_ms):
             await asyncio.sleep(0)
 
     def _decide_if_due(self, loads: LoadStatistics, now_ms: int) -> None:

@@ -48,6 +48,15 @@ class Column:
     points: list[Point]  # They are in key order.
 
 
+@dataclass(frozen=True, slots=True)
+class _Mean:
+    """The mean of successive readings."""
+
+    readings: int
+    covered_ms: int  # The time for which they stand.
+    points: list[Point]
+
+
 class HeatMap:
     """The columns of the heat map, oldest first."""
 
@@ -55,7 +64,7 @@ class HeatMap:
         self.step_ms = FIRST_STEP_MS
         self.columns: list[Column] = []
         self._read_at_ms = 0  # The time of the last reading.
-        self._covered_ms = 0  # The time for which the readings of the last column stand.
+        self._means: list[_Mean] = []  # The readings of the last column, oldest first.
 
     def is_due(self, now_ms: int, window_ms: int, shards: int) -> bool:
         """Whether to take a reading. Two in each window miss no report."""
@@ -95,11 +104,15 @@ class HeatMap:
         weight_ms = max(1, now_ms - self._read_at_ms) if self.columns else 1
         if self._needs_column(now_ms):
             self.columns.append(Column(now_ms, date_ms, []))
-            self._covered_ms = 0
-        column = self.columns[-1]
-        column.points[:] = average_points([column.points, points], [self._covered_ms, weight_ms])
+            self._means.clear()
+        # Each averaging shifts a little load to lower keys. So readings are merged as in pairwise summation,
+        # where each takes part in only a logarithmic number of merges.
+        means = self._means
+        means.append(_Mean(1, weight_ms, points))
+        while len(means) > 1 and means[-2].readings == means[-1].readings:
+            means[-2:] = [_merge(means[-2:])]
+        self.columns[-1].points[:] = _merge(means).points
         self._read_at_ms = now_ms
-        self._covered_ms += weight_ms
         if len(self.columns) > MAX_COLUMNS:
             pairs = zip(self.columns[::2], self.columns[1::2], strict=False)
             left = self.columns[-1:] if len(self.columns) % 2 else []
@@ -129,6 +142,12 @@ class HeatMap:
 def shard_rows(shards: Sequence[Shard]) -> list[bytes]:
     """The start keys of the rows that are boundaries of shards."""
     return [shard.start for shard in shards[:: ceil(len(shards) / MAX_SHARD_ROWS)]]
+
+
+def _merge(means: Sequence[_Mean]) -> _Mean:
+    weights = [mean.covered_ms for mean in means]
+    points = average_points([mean.points for mean in means], weights)
+    return _Mean(sum(mean.readings for mean in means), sum(weights), points)
 
 
 def _work(points: Iterable[Point]) -> float:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from shardkv.shardctrler.balance.disks import Disk
 from shardkv.shardctrler.balance.liveness import Liveness
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
+from shardkv.shardctrler.shard_map import NO_GROUP, Gid, Shard, ShardId
 from shardkv.wire.util.immutable import immutable
 
 MIN_HEAT_SAMPLES = 32  # A shard that has load keeps at least this many of its latest sampled keys.
@@ -108,9 +108,10 @@ class Peak:
     period: int
     works: Sequence[float]
     size: int
-    # These two are from the last reports, which may be from the shard's previous group.
+    # These three are from the last reports, which may be from the shard's previous group.
     last_work: float = 0.0
     last_keys: tuple[bytes, ...] = ()
+    last_gid: Gid = NO_GROUP
     since_ms: int = 0  # When this leader got the first report of the shard.
 
     @property
@@ -159,15 +160,23 @@ class LoadStatistics:
             if load.work > peak.works[0]:
                 peak.works = (load.work, *peak.works[1:])
             peak.size = load.size
-            peak.last_work = load.work
+            peak.last_gid, peak.last_work = gid, load.work
             # One window of a light load has too few samples for the heat map, so earlier ones fill them up.
             earlier = peak.last_keys[: max(0, MIN_HEAT_SAMPLES - len(load.keys))] if load.work else ()
             peak.last_keys = load.keys + earlier
 
-    def last_load(self, shard: Shard) -> ShardLoad | None:
-        """The last reported load of a shard. During a migration, the target does not report the shard yet."""
+    def last_load(self, shard: Shard, now_ms: int) -> ShardLoad | None:
+        """The last reported load of a shard, or no work if the group that reported it has stopped reporting.
+
+        During a migration, that group is the source, because the target does not report the shard yet.
+        """
         peak = self.peaks.get(shard.id)
-        return ShardLoad(peak.last_work, peak.size, peak.last_keys) if peak is not None else None
+        if peak is None:
+            return None
+        windows = self.windows.get(peak.last_gid)
+        if not windows or windows[-1].is_late(now_ms):
+            return ShardLoad(0.0, peak.size)
+        return ShardLoad(peak.last_work, peak.size, peak.last_keys)
 
     def shard_loads(self, shards: Collection[ShardId]) -> dict[ShardId, float]:
         """The last load of each of these shards. If the clients are pausing, the recent peaks stand in for it.

@@ -37,6 +37,7 @@ MAX_LENGTHS = {
     "LeaderReads.sent_at": MAX_TIMED_BROADCASTS,
     "OlderCopyDetector._reported": 2,  # A leader keeps its last report to each follower.
     "HeatMap.columns": 8,
+    "HeatMap._means": 32,  # It has one mean for each bit in the number of a column's readings.
     "TouchRing._hashes": 2 * touches.PAGE_BYTES,
     "LoadStatistics.windows": 2,  # Each group has a deque with a maximum length.
     "LoadStatistics.peaks": 104,  # Twice the shards, and 100 more.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -24,6 +25,7 @@ from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.shardctrler.shard_map import Config, Shard
 from shardkv.web.server import heat_routes
+from tests.sim.world import in_world
 
 
 def config_of(count: int) -> Config:
@@ -105,7 +107,7 @@ def test_earlier_samples_locate_a_light_load_until_it_ends():
         (9.0, (b"a",), (b"a",)), (9.0, (b"b",), (b"b", b"a")), (900.0, many, many), (0.0, (), ()),
     ]:  # fmt: skip
         loads.add_report(1, Window(1, 1.0, work, 0, {1: ShardLoad(work, 0, keys)}), 0)
-        assert loads.last_load(shard).keys == kept
+        assert loads.last_load(shard, 0).keys == kept
 
 
 @pytest.mark.costly
@@ -122,6 +124,42 @@ def test_a_column_has_the_mean_of_its_readings_and_keeps_a_burst_at_its_keys():
         b"m": 20,
     }
     assert sum(second) == 20
+
+
+@pytest.mark.costly
+def test_an_even_load_stays_even_in_a_column_with_many_readings():
+    heat, config, rng = HeatMap(), config_of(16), Random(2)
+    heat.step_ms = 160_000
+    for now_ms in range(0, heat.step_ms, 1000):
+        loads = {
+            shard.id: ShardLoad(300.0, 0, tuple(b"%05d/%08x" % (n, rng.getrandbits(32)) for _ in range(32)))
+            for n, shard in enumerate(config.in_order)
+        }
+        note(heat, now_ms, config, loads)
+    _, (works,) = heat.grid(config.in_order)
+    assert sum(270 < work < 330 for work in works) == 16, works
+
+
+def test_the_load_of_a_group_ends_when_its_reports_do():
+    loads, shard = LoadStatistics(0), Shard(1, b"", b"")
+    loads.add_report(1, Window(1, 1.0, 80.0, 0, {1: ShardLoad(80.0, 7)}), 0)
+    assert loads.last_load(shard, 5000) == ShardLoad(80.0, 7)
+    assert loads.last_load(shard, 10_000) == ShardLoad(0.0, 7)
+    loads.prune([], {1: shard}, 0)
+    assert loads.last_load(shard, 0) == ShardLoad(0.0, 7)
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), controllers=1, replicas=1, shards=600, auto="dry-run")
+async def test_a_load_that_has_ended_disappears_although_a_report_cannot_list_all_shards(world):
+    shards, clerk = (await world.config()).in_order, world.clerk()
+    for shard, rate, seconds in (shards[590], 100, 5), (shards[10], 10, 25):
+        for _ in range(rate * seconds):
+            await clerk.get(shard.start + b"hot")
+            await asyncio.sleep(1 / rate)
+    heat = await world.controller.heat(5.0)
+    assert max(heat.columns[0].work[-3:]) > 1
+    assert [row for row, work in zip(heat.rows, heat.columns[-2].work, strict=True) if work] == [b""]
 
 
 def test_readings_miss_no_report_unless_the_map_is_large():
@@ -150,19 +188,20 @@ def test_a_day_of_a_large_shard_map_gives_a_small_heat_map() -> None:
 
 def test_a_shard_that_is_copied_or_was_just_split_keeps_its_load() -> None:
     loads, heat = LoadStatistics(0), HeatMap()
+    load_of = partial(loads.last_load, now_ms=0)
     keys = tuple(b"%02d/" % n for n in range(10, 50))
     loads.add_report(1, Window(1, 1.0, 40.0, 0, {1: ShardLoad(40.0, 0, keys)}), 0)
     loads.add_report(2, Window(1, 1.0, 0.0, 0, {}), 0)
     copied = Shard(1, b"", b"", gid=2, holder=1)  # Group 2 has not received the shard yet.
-    assert not list(heat.record(0, [copied], loads.last_load, loads.total_work))
+    assert not list(heat.record(0, [copied], load_of, loads.total_work))
     split = [Shard(1, b"", b"20", gid=1), Shard(2, b"20", b"40", gid=2), Shard(3, b"40", b"", gid=2)]
-    assert not list(heat.record(10_000, split, loads.last_load, loads.total_work))
+    assert not list(heat.record(10_000, split, load_of, loads.total_work))
     assert heat.grid(split) == ([b"", b"20", b"40"], [[10.0, 20.0, 10.0]] * 2)
 
     # Once the new shards have reports, the earlier samples of the old one no longer count for them.
     loads.add_report(1, Window(2, 1.0, 50.0, 0, {1: ShardLoad(50.0, 0)}), 0)
     loads.add_report(2, Window(2, 1.0, 0.0, 0, dict.fromkeys((2, 3), ShardLoad(0.0, 0))), 0)
-    assert not list(heat.record(20_000, split, loads.last_load, loads.total_work))
+    assert not list(heat.record(20_000, split, load_of, loads.total_work))
     assert heat.grid(split)[1][-1] == [50.0, 0.0, 0.0]
 
 

@@ -142,6 +142,7 @@ class LoadReporter(Service):
         self._sizes = sizes
         self._number = 0  # The sequence number of the last report.
         self._rotation = 0  # Where the next report continues the rotation through the shards.
+        self._busiest_work: dict[int, int] = {}  # What the last report said about its busiest shards.
         self.latency = LatencyMonitor(backlog)
         self._sample_cpu = sample_cpu
         self._reported_at = -math.inf  # When the last report reached the controllers.
@@ -324,9 +325,18 @@ class LoadReporter(Service):
         return report
 
     def _choose_listed(self, work_by_shard: dict[int, int]) -> list[int]:
-        """The shards that the report lists: the busiest ones by falling work, and then the rotation's next."""
-        by_work = sorted(work_by_shard, key=lambda shard: (-work_by_shard[shard], shard))
-        busiest = by_work[: OPTIONS.max_busy_shards]
+        """The shards that the report lists: the busiest ones by falling work, and then the rotation's next.
+
+        The controllers keep a shard's load until it is listed again. So a shard whose load has ended counts as
+        busy once more.
+        """
+
+        def recent_work(shard: int) -> int:
+            return max(work_by_shard[shard], self._busiest_work.get(shard, 0))
+
+        by_work = sorted(work_by_shard, key=lambda shard: (-recent_work(shard), shard))
+        busiest = sorted(by_work[: OPTIONS.max_busy_shards], key=lambda shard: (-work_by_shard[shard], shard))
+        self._busiest_work = {shard: work_by_shard[shard] for shard in busiest}
         others = sorted(by_work[OPTIONS.max_busy_shards :])
         return busiest + _rotated(others, self._rotation)[: OPTIONS.max_rotating_shards]
 
