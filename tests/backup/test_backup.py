@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import random
+import shutil
 import signal
 import subprocess
 import time
@@ -162,6 +163,14 @@ def test_users_quotas_and_tokens_are_restored(tmp_path: Path) -> None:
             run_json(other, "restore", url, option)
             listed = run_json(other, "admin", "user", "list")
             assert listed["enabled"] and [user["name"] for user in listed["users"]] == names
+
+
+def test_a_restore_checks_its_permission_before_it_reads_the_data(tmp_path: Path) -> None:
+    with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
+        run_json(cluster, "backup", "create", str(tmp_path))
+        shutil.rmtree(tmp_path / "chunks")
+        refused = attempt(cluster, "restore", str(tmp_path), SHARDKV_SECRET_FILE="")
+    assert refused.returncode == 1 and "PermissionDenied" in refused.stderr, refused.stderr
 
 
 def test_a_backup_is_a_consistent_snapshot_under_concurrent_writes(source: LiveCluster, tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from shardkv.admin.backups.restore_settings import (
 from shardkv.admin.session import Session
 from shardkv.backup.complete_map import query_complete_map
 from shardkv.backup.history.last_holders import HeldRange
+from shardkv.backup.restoring.cluster_writer import list_all_locks
 from shardkv.backup.restoring.incident_advice import (
     explaining_rejection,
     how_to_restore_later_writes,
@@ -96,7 +97,9 @@ class RestoreRun:
     async def restore(self, point: RestorePoint, work: Restore) -> RestoreReport:
         """Restore `point` by means of `work`, which the caller closes."""
         session, store, request, report = self._session, self._store, self._request, self._report
-        await query_complete_map(session.controller, session.dialer, CONTROLLER_TIMEOUT_SECONDS)
+        config = await query_complete_map(session.controller, session.dialer, CONTROLLER_TIMEOUT_SECONDS)
+        # This needs the same permission as the writes, so a wrong login fails before the long rebuild.
+        await list_all_locks(session.controller, session.dialer, config)
         manifest = point.manifest
         accounts = await read_accounts(store, point, self._warn)
         saved = accounts_to_restore(manifest, accounts, request.is_merging)
