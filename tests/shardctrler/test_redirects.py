@@ -156,6 +156,8 @@ async def test_a_shard_whose_source_has_left_stays_until_it_can_return(world: Wo
 async def test_a_shard_whose_source_has_left_stays_available_after_a_forced_leave(world: World) -> None:
     await stall(world)
     await world.leave(1)
+    with pytest.raises(AdminRefused, match="the shard cannot move on until it replies"):
+        await world.leave(3)
     await world.leave(3, force=True)
     await assert_available(world)
     await world.join(1)
@@ -164,7 +166,7 @@ async def test_a_shard_whose_source_has_left_stays_available_after_a_forced_leav
 
 
 @four_groups
-async def test_a_chained_shard_can_return_but_not_go_where_older_clerks_would_miss_it(world: World) -> None:
+async def test_a_chained_shard_can_return_but_not_go_to_a_group_that_waits_for_it(world: World) -> None:
     await stall(world, 2)
     await assert_available(world)
     await world.move(1, 1)
