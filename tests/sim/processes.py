@@ -84,6 +84,8 @@ class Settings:
     slow_parts: bool = (
         False  # The faults include those of `faults/slow_parts.py`, at one replica or a whole group.
     )
+    # Leaders batch the entries of spare followers, with limits that suit the slow simulated disks and links.
+    spares_followers: bool = False
     certificates: bool = False  # Processes have certificates, which can expire (`environment/certificates.py`).
     auto: str = ""  # The balancer's mode. If it is empty, groups do not report their load at all.
     preflight: bool = False  # The controllers run the preflight checks. Otherwise they allow every request.

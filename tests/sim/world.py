@@ -115,8 +115,13 @@ class World(Inspection):
         self._background: dict[asyncio.Task[None], None] = {}
         self._failures: list[BaseException] = []
         asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
+        node_options = NodeOptions(core=self.settings.core, snapshots=StreamOptions(self.settings.chunk_bytes))
+        if self.settings.spares_followers:
+            node_options = replace(
+                node_options, spare_append_seconds=0.05, fast_commit_seconds=10.0, fast_sync_seconds=10.0
+            )
         self.replica_options = ReplicaOptions(
-            NodeOptions(core=self.settings.core, snapshots=StreamOptions(self.settings.chunk_bytes)),
+            node_options,
             compact_bytes=self.settings.compact_bytes,
             segment_bytes=self.settings.segment_bytes,
             aging=self.settings.aging,

@@ -153,6 +153,7 @@ async def scenario(
         preflight=True,
         auto=ON if auto else "",
         narrow_links=seed % 5 == 4,
+        spares_followers=seed % 7 == 6,
         certificates=seed % 4 == 2,
     )
     if seed % 3 == 2:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from shardkv.raft.protocol import replication
 from tests.helpers.cases import cases
 from tests.sim import loop, raft_walk
 from tests.sim.soaks import raft_soak, soak
@@ -27,6 +28,19 @@ def _silence() -> Iterator[None]:
 def test_whole_clusters_with_every_fault() -> None:
     """`test_repeatability.py` runs all steps of one seed, and `make sim-soak` those of many more."""
     loop.run(soak.scenario(0, soak.STEPS // 3), limit=soak.LIMIT_SECONDS)
+
+
+@pytest.mark.costly
+def test_some_seeds_hold_entries_back_from_spare_followers(monkeypatch) -> None:
+    holds_entries, results = replication.holds_entries, []
+
+    def record(*arguments):
+        results.append(holds_entries(*arguments))
+        return results[-1]
+
+    monkeypatch.setattr(replication, "holds_entries", record)
+    loop.run(soak.scenario(6, soak.STEPS // 3), limit=soak.LIMIT_SECONDS)
+    assert sum(results) > 100
 
 
 @pytest.mark.costly
