@@ -329,3 +329,4 @@ async def test_a_check_goes_on_for_its_other_callers_and_ends_with_the_last(scen
         assert await asyncio.gather(confirm(login, 0.1), confirm(login, 1.0)) == [False, True]
         assert await asyncio.gather(confirm(login, 0.1), confirm(login, 0.2)) == [False, False]
     assert ended == [0.5, 0.7]
+    assert not scene.logins._checks._latest and not scene.logins._checks._waiters

@@ -40,7 +40,7 @@ async def test_a_spare_follower_gets_one_batch_per_interval_but_an_isolated_entr
             await script.commit()
         assert (batches(script, 2), batches(script, 3)) == ([1, 1, 1], [])
         await asyncio.sleep(INTERVAL)
-        assert batches(script, 3) == [3]
+        assert batches(script, 3) == [3] and not script.core.held_until
         await asyncio.sleep(INTERVAL)
         await script.commit()
         assert batches(script, 3) == [1]

@@ -140,6 +140,11 @@ def test_an_even_load_stays_even_in_a_column_with_many_readings():
     assert sum(270 < work < 330 for work in works) == 16, works
 
 
+def test_many_light_points_are_joined():
+    joined = average_points([[(b"%04d" % n, 1.0) for n in range(4 * POINTS_PER_COLUMN)]])
+    assert [work for _, work in joined] == [4.0] * POINTS_PER_COLUMN
+
+
 def test_the_load_of_a_group_ends_when_its_reports_do():
     loads, shard = LoadStatistics(0), Shard(1, b"", b"")
     loads.add_report(1, Window(1, 1.0, 80.0, 0, {1: ShardLoad(80.0, 7)}), 0)

@@ -13,6 +13,7 @@ from shardkv.state.ownership import Event, QueuedEvent
 from shardkv.state.txn.single_group import RANGE_COST_BYTES
 from shardkv.state.values import HEADER, MARKER, has_header, value_in, values_in
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import DELETE, DELETE_RANGE, IF_VERSION, PREPARE, PUT, TRANSACT, WITH_TTL, Status
 from shardkv.wire.kv.transactions import (
     Body,
@@ -116,6 +117,19 @@ def test_many_deleted_keys_get_one_range_tombstone(monkeypatch, missing_keys, ra
     with mock.patch.object(engine, "write", wraps=engine.write) as write:
         groups.write(DELETE_RANGE, b"k", frames.pack_range(b"l", 0))
     assert len(write.call_args.args[0]) == range_tombstones and not list(engine.scan(b"d", b"e"))
+
+
+@pytest.mark.parametrize("level", [5, 6, LEVEL])
+def test_a_range_tombstone_has_the_same_effects_as_single_ones(monkeypatch, level):
+    def effects(min_keys):
+        monkeypatch.setattr(writes, "MIN_RANGE_TOMBSTONE_KEYS", min_keys)
+        groups = Groups(level)
+        apply_together(groups, [(PUT, b"k%d" % number, b"") for number in range(5)])
+        groups.write(DELETE_RANGE, b"k", frames.pack_range(b"l", 0))
+        machine = groups.machine(1)
+        return changed_keys(groups), list(machine.engine.scan(b"", b"\xff"))
+
+    assert effects(min_keys=3) == effects(min_keys=100)
 
 
 @pytest.mark.parametrize("kind", [frames.TRANSACT_OVER_RANGES, PREPARE])

@@ -159,12 +159,14 @@ async def test_every_kind_of_read_sees_a_deferred_write(engine: RocksEngine) -> 
                 found = (key, key) in view.scan(b"")
                 view.close()
                 return found and view.applied == engine.applied
+            case 6:
+                return key in next(engine.key_batches(b"", b"\xff", lambda: 100))
             case _:
                 source = await engine.open_snapshot()
                 source.close()
                 return source.meta == engine.applied and await engine.flush() == engine.applied.index
 
-    for number in range(7):
+    for number in range(8):
         key = b"key %d" % number
         engine.write([], {key: key}, SnapshotMeta(number + 1, 1))
         assert await seen(number, key), f"way {number}"
