@@ -291,11 +291,18 @@ class ShardSizes:
             if scan.is_large or is_known_large or (old is not None and old.is_large):
                 self._interim[shard] = self._estimate(scan, old)
                 return False
-            # Until the scan is complete, keep the old size if it is not outdated.
-            if old is None or old.is_outdated(self._changes(shard)):
+            if old is None or not self._is_better_than_bound(old, scan):
                 self._interim[shard] = ShardSize(scan.size, scan.keys, is_partial=True)
             await self._sleep()
         return True
+
+    def _is_better_than_bound(self, old: _Scan, scan: _Scan) -> bool:
+        """Whether to show the last complete scan of a small shard, instead of what a new one has seen so far.
+
+        After the first round, it is only a round old, even if overwrites have made it count as outdated.
+        """
+        is_recent = self._is_recent.is_set() and scan.size <= old.size and scan.keys <= old.keys
+        return is_recent or not old.is_outdated(self._changes(old.shard))
 
     def _estimate(self, scan: _Scan, old: _Scan | None) -> ShardSize:
         """Estimate a large shard from its SST files, calibrated by its last scan if that is comparable."""

@@ -227,6 +227,30 @@ def test_an_old_size_is_not_shown_as_the_size_of_a_shard_that_has_grown(
     scenario()
 
 
+@pytest.mark.costly
+def test_a_size_stays_steady_under_overwrites_and_follows_a_growth(monkeypatch) -> None:
+    monkeypatch.setattr(sizes, "STEP_PAIRS", 1)
+
+    @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+    async def scenario(world: World) -> None:
+        measured, clerk = (await world.leader(1)).group._sizes, world.clerk()
+
+        async def sizes_under_overwrites(keys: int) -> list[sizes.ShardSize]:
+            await asyncio.gather(*(clerk.put(f"{n:05}", "value") for n in range(keys)))
+            seen = []
+            for _ in range(100):
+                await asyncio.gather(asyncio.sleep(0.1), *(clerk.put(f"{n:05}", "value") for n in range(10)))
+                seen += measured.all().values()
+            return seen
+
+        assert {size[:3] for size in (await sizes_under_overwrites(100))[30:]} == {(1000, 100, False)}
+        grown = await sizes_under_overwrites(300)
+        assert any(size.is_partial for size in grown) and grown[-1].keys == 300
+        assert [size.keys for size in grown] == sorted(size.keys for size in grown)
+
+    scenario()
+
+
 def test_a_light_load_keeps_repeated_scans_slow_but_not_those_for_an_outdated_size(monkeypatch) -> None:
     monkeypatch.setattr(sizes, "STEP_PAIRS", 1)
     monkeypatch.setattr(sizes, "SLEEP_SECONDS_PER_PAIR", 0.1)
