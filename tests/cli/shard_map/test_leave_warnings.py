@@ -35,6 +35,21 @@ def test_a_leave_warns_only_if_a_target_has_no_leader(lost):
     scenario()
 
 
+@pytest.mark.parametrize("lost", [1, 2])
+def test_a_move_and_its_dry_run_warn_only_if_the_target_has_no_leader(lost):
+    @in_world(groups=(1, 2), controllers=1, shards=2, preflight=True)
+    async def scenario(world):
+        await world.settle()
+        for process in world.of(1)[:lost]:
+            world.kill(process)
+        await asyncio.sleep(5)
+        for options in ["--dry-run"], []:
+            result = await Console(world).type("admin", "move", "2", "1", *options)
+            assert result.exit_code == 0 and (TARGET_IS_DOWN in result.stderr) == (lost == 2), result.output
+
+    scenario()
+
+
 @pytest.mark.parametrize("has_data", [True, False])
 def test_the_leave_of_a_dead_group_warns_only_if_it_has_data(has_data):
     @in_world(groups=(1, 2) if has_data else (1,), controllers=1, replicas=1, shards=2, preflight=True)
