@@ -51,7 +51,8 @@ class ShardMove:
     end: bytes
     """The first key above its range. It is empty for the last shard."""
     source: int
-    """The group that has its data, or 0 if there is none."""
+    """Its previous group in the map, or 0 if there is none. If an earlier move has not ended, the data is still
+    at that move's source."""
     target: int
     """Its new group, or 0 if the last group has left."""
     size: int | None
