@@ -20,6 +20,7 @@ from shardkv.shardctrler.client import NO_CHANGES, ControllerClient
 from shardkv.wire.calls import ok_reply
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases
+from tests.sim.environment.network import SimDialer
 from tests.sim.faults import stalled_follower
 from tests.sim.faults.replacement import change_users, replace, replace_everyone
 from tests.sim.loop import run, world_time
@@ -70,8 +71,12 @@ async def test_a_removed_controller_that_still_runs_redirects_its_callers(world:
     clerk = world.clerk()  # It has made no call yet.
     for process in world.of(1):
         world.kill(process)
-    await replace(world, world.of(CONTROLLER)[0])
+    (removed,) = world.of(CONTROLLER)
+    await replace(world, removed)
     await world.start_all()
+    num = await world.split(1, b"1")
+    follower = ControllerClient([removed.address], SimDialer(world.network, "follower:1"), Random(0))
+    assert await follower.changes(num - 1, wait=10.0, timeout=10.0)
     await change_users(world)
     await clerk.put("k", "v")
 

@@ -66,7 +66,7 @@ def test_the_load_that_never_times_out_is_found(monkeypatch: pytest.MonkeyPatch)
     liveness.a_redirect_counts_as_the_progress_of_a_load(monkeypatch)
     with pytest.raises(LateCall, match="LoadWrite"):
         # With this seed, a late redirect extends the deadline by more than the check's slack.
-        soak.run_seed(4, cells.source_that_loses_its_majority_during_the_copy)
+        soak.run_seed(1, cells.source_that_loses_its_majority_during_the_copy)
 
 
 def test_the_timer_that_writes_to_a_full_disk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ MUTANTS = [
     (queues.finishing_leaves_the_job, 2, "finished more than once"),
     (queues.a_retry_drops_the_job, 3, "was lost"),
     (queues.a_claim_is_renewed_only_once, 1, "was connected .* but lost job"),
-    (locks.a_slow_acquisition_does_not_wake_the_scheduler, 10, "was connected .* but lost job"),
+    (locks.a_slow_acquisition_does_not_wake_the_scheduler, 4, "was connected .* but lost job"),
     (queues.a_lone_worker_picks_jobs_at_random, 0, "was overtaken"),
     (queues.jobs_with_equal_due_times_have_no_order, 6, "was overtaken"),
 ]

@@ -111,4 +111,5 @@ def test_backups_moves_and_drains_end_without_a_dead_node(tmp_path):
     for store in ("store", "second"):
         with ThrowawayCluster(groups=1) as empty, empty.clerk() as restored:
             empty.run("restore", str(tmp_path / store), "--at", "latest")
+            empty.run("admin", "access", "disable")  # The restore has turned it on.
             assert dict(restored.scan()) == acknowledged

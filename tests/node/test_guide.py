@@ -274,7 +274,7 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         assert not (machines.homes[ADMIN] / "drill").exists()
         restore, enable_users = blocks("The whole cluster is lost", "failures")
         shown = admin(restore)
-        assert "restored 1 user" in shown and "restored 2 revocations" in shown, shown
+        assert "restored 1 user" in shown and "restored 4 revocations" in shown, shown
         assert "is disabled since a restore" in admin(f"! {as_app} shardkv get visits")
         admin(enable_users)
         assert admin(f"{as_app} shardkv get visits") == visits

@@ -58,7 +58,7 @@ class Scenario:
     def __init__(self, seed: int) -> None:
         self.rng = rng = Random(seed)
         replicas = rng.choice([3, 3, 3, 5])
-        self.world = World(seed, Settings(users=True, logins=True, shards=2, replicas=replicas))
+        self.world = World(seed, Settings(users=True, logins=True, twins=True, shards=2, replicas=replicas))
         self.counts = Counter[str]()
         self.losses: list[Loss] = []
         self._writes = count()
@@ -83,7 +83,7 @@ class Scenario:
             raise errors.exceptions[0] from None
         finally:
             await world.close()
-        return self.counts
+        return self.counts + world.twins.counts
 
     async def run_round(self, number: int) -> None:
         world, rng = self.world, self.rng
