@@ -124,7 +124,7 @@ class Balancer:
         shards = self._machine.config.in_order
         wall_ms = self._replica.wall_ms()
         load_of = partial(loads.last_load, now_ms=now_ms)
-        for _ in self._heat.record(now_ms, shards, load_of, loads.total_work, wall_ms):
+        for _ in self._heat.record(now_ms, shards, load_of, loads.total_work(now_ms), wall_ms):
             await asyncio.sleep(0)
 
     def _decide_if_due(self, loads: LoadStatistics, now_ms: int) -> None:

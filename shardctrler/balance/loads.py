@@ -176,7 +176,8 @@ class LoadStatistics:
         windows = self.windows.get(peak.last_gid)
         if not windows or windows[-1].is_late(now_ms):
             return ShardLoad(0.0, peak.size)
-        return ShardLoad(peak.last_work, peak.size, peak.last_keys)
+        # A report of many shards omits some. But none has more work than its whole group.
+        return ShardLoad(min(peak.last_work, windows[-1].work), peak.size, peak.last_keys)
 
     def shard_loads(self, shards: Collection[ShardId]) -> dict[ShardId, float]:
         """The last load of each of these shards. If the clients are pausing, the recent peaks stand in for it.
@@ -191,9 +192,9 @@ class LoadStatistics:
             return {}
         return dict.fromkeys(shards, 0.0) | loads
 
-    @property
-    def total_work(self) -> float:
-        return sum(windows[-1].work for windows in self.windows.values())
+    def total_work(self, now_ms: int) -> float:
+        """The work of the groups that still report."""
+        return sum(windows[-1].work for windows in self.windows.values() if not windows[-1].is_late(now_ms))
 
     def migration_partners(self) -> set[Gid]:
         """The other groups of all reported migrations. Some of them may have left the map."""

@@ -150,6 +150,9 @@ def test_the_load_of_a_group_ends_when_its_reports_do():
     loads.add_report(1, Window(1, 1.0, 80.0, 0, {1: ShardLoad(80.0, 7)}), 0)
     assert loads.last_load(shard, 5000) == ShardLoad(80.0, 7)
     assert loads.last_load(shard, 10_000) == ShardLoad(0.0, 7)
+    assert (loads.total_work(5000), loads.total_work(10_000)) == (80.0, 0)
+    loads.add_report(1, Window(1, 1.0, 3.0, 0, {}), 0)  # This report omits the shard.
+    assert loads.last_load(shard, 0) == ShardLoad(3.0, 7)
     loads.prune([], {1: shard}, 0)
     assert loads.last_load(shard, 0) == ShardLoad(0.0, 7)
 
@@ -198,15 +201,15 @@ def test_a_shard_that_is_copied_or_was_just_split_keeps_its_load() -> None:
     loads.add_report(1, Window(1, 1.0, 40.0, 0, {1: ShardLoad(40.0, 0, keys)}), 0)
     loads.add_report(2, Window(1, 1.0, 0.0, 0, {}), 0)
     copied = Shard(1, b"", b"", gid=2, holder=1)  # Group 2 has not received the shard yet.
-    assert not list(heat.record(0, [copied], load_of, loads.total_work))
+    assert not list(heat.record(0, [copied], load_of, loads.total_work(0)))
     split = [Shard(1, b"", b"20", gid=1), Shard(2, b"20", b"40", gid=2), Shard(3, b"40", b"", gid=2)]
-    assert not list(heat.record(10_000, split, load_of, loads.total_work))
+    assert not list(heat.record(10_000, split, load_of, loads.total_work(0)))
     assert heat.grid(split) == ([b"", b"20", b"40"], [[10.0, 20.0, 10.0]] * 2)
 
     # Once the new shards have reports, the earlier samples of the old one no longer count for them.
     loads.add_report(1, Window(2, 1.0, 50.0, 0, {1: ShardLoad(50.0, 0)}), 0)
     loads.add_report(2, Window(2, 1.0, 0.0, 0, dict.fromkeys((2, 3), ShardLoad(0.0, 0))), 0)
-    assert not list(heat.record(20_000, split, load_of, loads.total_work))
+    assert not list(heat.record(20_000, split, load_of, loads.total_work(0)))
     assert heat.grid(split)[1][-1] == [50.0, 0.0, 0.0]
 
 

@@ -72,7 +72,7 @@ async def test_the_controllers_see_a_known_load_in_each_window_and_an_idle_group
         received.reset_mock()
         await clerk.put("key", "value")
         await asyncio.sleep(30)
-        assert not received.called and balancer._loads.total_work == 0
+        assert not received.called and balancer._loads.total_work(0) == 0
         assert not any((await world.controller.heat(5.0)).columns[-1].work)
 
 
