@@ -50,6 +50,14 @@ def test_a_move_and_its_dry_run_warn_only_if_the_target_has_no_leader(lost):
     scenario()
 
 
+@in_world(groups=(1, 2), controllers=1, replicas=1, shards=2, preflight=True)
+async def test_a_move_to_an_unreachable_group_ends_within_a_short_timeout(world):
+    await world.settle()
+    world.network.partition([world.of(1)[0].address], world.controllers)
+    result = await Console(world).type("admin", "move", "2", "1", "--timeout", "1")
+    assert result.exit_code == 0 and TARGET_IS_DOWN in result.stderr, result.output
+
+
 @pytest.mark.parametrize("has_data", [True, False])
 def test_the_leave_of_a_dead_group_warns_only_if_it_has_data(has_data):
     @in_world(groups=(1, 2) if has_data else (1,), controllers=1, replicas=1, shards=2, preflight=True)
