@@ -389,7 +389,7 @@ async def test_no_group_leaves_while_one_that_has_left_serves_a_shard_for_it(wor
         await guards.check(leave)
     await world.join(1)
     await world.move(shard, 1)
-    assert not await guards.check(leave)
+    assert (await guards.check(leave)).startswith("group 2 has no leader that replies, so any data")
     await world.leave(2)
     moved = (await world.config()).by_id[shard]
     for key in filter(moved.contains, values):
