@@ -13,6 +13,7 @@ from tests.sim.shared.door import ROUND_SECONDS, each_key, exactly, failed_expec
 from tests.sim.shared.draws import END, KEYS, LOCK, START, end_of
 from tests.sim.shared.history import DONE, NO_EFFECT, UNKNOWN, Call, Outcome
 from tests.sim.shared.model import COUNTED, DISCARDED, IMPOSSIBLE, READS, Operation
+from tests.sim.workloads.lone_clerks import Signal
 
 BLIND_WRITES = ("put", "put", "put keeping the ttl", "append", "delete", "incr", "expire")
 SETTLE_ATTEMPTS = 3
@@ -56,6 +57,8 @@ class TransactionDoor(ClerkDoor):
 
     async def _settle(self, error: errors.OutcomeUnknown) -> Outcome:
         """transactions.md: "If it times out too, settle either error again"."""
+        if isinstance(error.__cause__, Signal):  # A real program gets the handler's error, which has no claim.
+            return UNKNOWN
         for _ in range(SETTLE_ATTEMPTS):
             # transactions.md: "A forward step of a group's clock counts toward that hour."
             if isinstance(error, errors.SessionExpired):

@@ -112,7 +112,7 @@ class LoneClerk(AsyncShardClerk):
             kind_of_error: type[ShardKVError] = (
                 OutcomeUnknown if attempt.traffic_class == WRITE_TRAFFIC else DeadlineExceeded
             )
-            raise kind_of_error("interrupted") from None
+            raise kind_of_error("interrupted") from error
 
     async def _attempt(self, attempt: Attempt[SimStream], seconds: float) -> Result:
         reply: Reply = NOT_SENT
