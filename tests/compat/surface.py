@@ -45,10 +45,11 @@ MODULES = ("shardkv", "shardkv.frames", "shardkv.otel", "shardkv.testing")
 PROTOBUF_MODULES = ("shardkv.kv_pb2", "shardkv.shardctrler.controller_pb2")
 # Only a slow `bench` has a timeline, and a leader shows a link only once it has measured its RTT. A replica
 # looks for a relay only if one of its calls has failed, for example because the callee was still starting.
-# It asks a peer for the users only if that peer has got them first.
+# It asks a peer for the users only if that peer has got them first. A follower reports its reads only if a
+# clerk has happened to choose it, and then up to 2 s later.
 DEPENDS_ON_TIMING = re.compile(
     r"\.timeline\[\]\.|\.pace\.links\.|_follower_rtt_seconds( replica)?$"
-    r"| method (node\.(ready|relay)|kv\.users)$"
+    r"| method (node\.(ready|relay)|kv\.users|shard\.reads)$"
 )
 # Each of these commands runs with `-o json`, in this order.
 COMMANDS = """
