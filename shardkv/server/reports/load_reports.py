@@ -142,7 +142,7 @@ class LoadReporter(Service):
         self._sizes = sizes
         self._number = 0  # The sequence number of the last report.
         self._rotation = 0  # Where the next report continues the rotation through the shards.
-        self._busiest_work: dict[int, int] = {}  # What the last report said about its busiest shards.
+        self._busiest_work: dict[int, int] = {}  # The work of the busiest shards in the last report.
         self.latency = LatencyMonitor(backlog)
         self._sample_cpu = sample_cpu
         self._reported_at = -math.inf  # When the last report reached the controllers.
