@@ -7,11 +7,12 @@ both twins in `client/coordination/locks.py`, `client/watches/api.py` or `client
     clerk.py        `AsyncShardClerk`, which combines the calls of the other files
     single_keys.py  get, put and the other calls on one key
     keys.py         `pop`, ranges, batches and `history`, and the calls that create locks, watches and mirrors
-    driver.py       gives an operation its deadline, submits it to the core, and waits for the result
+    driver.py       has the constructor, submits an operation with its deadline, and waits for the result
     bindings.py     creates one core for each event loop that uses the clerk, and closes it with that loop
     opening.py      a result that can be awaited, or entered with `async with`
 
 `transactions.py`, `snapshots.py`, `queues.py`, `namespaces.py` and `undo.py` have one feature each.
+The twin of `driver.py` is handwritten. A new argument of the constructor also belongs in `client/endpoint.py`.
 
 It may import `client/` and `wire/`.
 """

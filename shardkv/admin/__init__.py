@@ -2,6 +2,7 @@
 
 Begin with `session.py`. An operation on a running cluster takes its `Session`, which connects to the
 controllers and to every replica. It returns a result, or raises an error that `errors.py` explains.
+`status.py` collects what `status` shows.
 
     shard_map/  changes of the map, and the waits for their effect
     members/    the replicas of a group: membership, leadership, feature levels, founding and recovery

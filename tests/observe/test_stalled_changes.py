@@ -1,35 +1,15 @@
 """What `status` says about moves, splits and merges that a group has not finished or learned."""
 
-from unittest import mock
-
 import pytest
 
-from shardkv.cli.shared.progress import Progress
-from shardkv.cli.shared.waiting import show_waiting
 from shardkv.observe.diagnosing.availability import count_available, unavailable_shards
 from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
 from shardkv.observe.diagnosing.ownership import ownership_problems
-from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.util.steps import run_at_once
-from tests.observe.statuses import overview_of, parsed
+from tests.observe.statuses import parsed
+from tests.observe.two_groups import cluster, leader, row
 
-CONFIG = Config.of(
-    2, [Shard(1, b"", b"m", 1, 1, 1), Shard(2, b"m", b"", 2, 2, 2)], [Group(1, ("a:1",)), Group(2, ("b:1",))]
-)
 UNDO = "undo the move: `shardkv admin move 2"
-
-
-def row(state, start=None, end=b"", **fields):
-    span = {} if start is None else {"start": start.hex(), "end": end.hex()}
-    return {"state": state} | span | fields
-
-
-def leader(shards, **fields):
-    return {"role": "leader", "config_num": 2, "shards": {str(id): shards[id] for id in shards}} | fields
-
-
-def cluster(first, second):
-    return overview_of(CONFIG, {"c:1": leader({})}, {1: {"a:1": first}, 2: {"b:1": second}})
 
 
 @pytest.mark.parametrize(
@@ -120,35 +100,3 @@ def test_undoing_a_move_to_a_dead_group_is_advised_only_for_unchanged_boundaries
     advice = str(blocked_migrations(overview)[2])
     assert "group 1 serves it meanwhile. Start group 2" in advice
     assert (UNDO in advice) == can_undo
-
-
-@pytest.mark.parametrize(
-    ("second", "line"),
-    [
-        (leader({2: row("SERVING", b"m")}, config_num=1), "2 of 2 shards serve: group 2 has yet to learn"),
-        (leader({}), "1 of 2 shards serve: group 2 does not serve shard 2 yet"),
-        (None, "1 of 2 shards serve: "),
-    ],
-)
-def test_a_wait_counts_the_shards_that_clients_can_use(second, line, capsys):
-    show_waiting(Progress("json"), cluster(leader({1: row("SERVING", b"", b"m", epoch=1)}), second))
-    assert capsys.readouterr().err.startswith(f"waiting: {line}")
-
-
-def test_a_shard_that_its_old_group_still_serves_is_not_called_unserved(capsys):
-    source = leader({1: row("SERVING", b"", b"m", epoch=1), 2: row("SERVING", b"m", epoch=1)}, config_num=1)
-    show_waiting(Progress("json"), cluster(source, leader({})))
-    line = capsys.readouterr().err
-    assert "2 of 2 shards serve" in line and "shard 2 is about to move to group 2" in line
-    assert "does not serve" not in line
-
-
-@pytest.mark.parametrize(
-    ("text", "lines"), [("1 replica to move; it is replaced in {} s", 2), ("{} replicas to move", 6)]
-)
-def test_a_countdown_alone_does_not_repeat_a_progress_line_early(text, lines, capsys):
-    progress = Progress("json")
-    for now in range(0, 12, 2):
-        with mock.patch("shardkv.cli.shared.progress.time.monotonic", return_value=now):
-            progress.show(text.format(1800 - now))
-    assert len(capsys.readouterr().err.splitlines()) == lines

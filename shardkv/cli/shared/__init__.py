@@ -7,6 +7,8 @@ Begin with `common.py`.
     Connecting  `clerk.py` creates a clerk from the options, and `session.py` an admin's session.
     Printing    `output.py` formats tables and JSON, `layout.py` wraps them for a terminal, and `progress.py`
                 shows how far a long step is.
+    Wording     `waiting.py` says what `--wait` waits for, `map_changes.py` what was split and moved, and
+                `departed_groups.py` which groups have left.
 
 It may import `admin/`, `client/`, `interchange/`, `local/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
 """
