@@ -83,6 +83,20 @@ async def test_nothing_is_held_back(reason):
 
 
 @in_virtual_time
+async def test_nobody_is_spare_beside_a_follower_that_cannot_lead():
+    async with with_spare_follower() as script:
+        script.node.propose(COMMAND)
+        await asyncio.sleep(INTERVAL)
+        await script.acknowledge(2, state_lost=True)
+        await script.acknowledge(3)
+        script.sent.clear()
+        for _ in range(2):
+            script.node.propose(COMMAND)
+            await settle()
+        assert batches(script, 3) == [1, 1]
+
+
+@in_virtual_time
 async def test_a_spare_follower_can_take_over():
     async with with_spare_follower() as script:
         await script.commit()

@@ -23,6 +23,7 @@ from tests.helpers.cases import cases
 from tests.raft.integrity.repairs import fill, history_of
 from tests.sim import loop
 from tests.sim.environment.disk import SimDirectory, SimDisk
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld, in_world
 from tests.sim.world import World
 from tests.sim.world import in_world as in_cluster
@@ -59,6 +60,26 @@ async def test_one_flipped_bit_in_the_index_of_a_state_is_repaired(world: RaftWo
     await world.restart(victim)
     await world.converge()
     assert world.values(victim)[-6:] == [f"acknowledged-{n}" for n in range(6)]
+
+
+@in_world(3, compact_bytes=2000, network_faults=NetworkFaults(delay=(0.00009, 0.00011)))
+async def test_a_fast_group_elects_a_leader_while_a_follower_is_being_repaired(world: RaftWorld) -> None:
+    """The corrupt follower cannot lead, and votes only for a replica that has all of its entries."""
+    for disk in world.disks.values():
+        disk.faults.sync_seconds = (0.0002, 0.0002)
+    await fill(world)
+    old_leader = await world.leader()
+    victim, intact = (node for node in world.ids if node != old_leader)
+    await world.crash([victim])
+    flip(world.disks[victim])
+    world.replicas[old_leader].machine.open_snapshot = asyncio.Event().wait  # The state is very large.
+    await world.start([victim])
+    await asyncio.sleep(1)
+    for n in range(200):
+        await world.propose(f"acknowledged-{n}")
+    assert world.core(victim).state_lost
+    await world.crash([old_leader])
+    assert await world.leader() == intact
 
 
 @in_world(3, compact_bytes=100)
