@@ -146,11 +146,13 @@ def _check(
             f"{data / REINSTATED}, and repeat the command"
         )
     log = _read_log(survivor, directory)
-    if log.dropped_entries and not force:
-        entries = plural(log.dropped_entries, "entry", "entries")
+    if (log.dropped_entries or log.has_unverifiable_end) and not force:
+        loss = f"the last {plural(log.dropped_entries, 'entry', 'entries')} of the log, including intact ones"
+        if log.has_unverifiable_end:
+            loss = "at least the whole newest segment of the log, whose entries cannot be verified"
         raise Failed(
-            f"{data}: {log.corruption}. A recovery would lose the last {entries} of the log, including intact "
-            "ones. Choose another replica, or restore a backup. Otherwise copy the directory, and add --force"
+            f"{data}: {log.corruption}. A recovery would lose {loss}. Choose another replica, or restore a "
+            "backup. Otherwise copy the directory, and add --force"
         )
     membership = log.membership
     # A member that runs may have newer writes, and a group whose majority is running needs no recovery.

@@ -236,6 +236,28 @@ def test_intact_entries_after_a_hole_are_dropped_only_by_force(replica):
     assert "from entry 2 on" in recover(data, "--force").stdout
 
 
+@pytest.mark.parametrize("zeroed", [slice(0, 40), slice(13, 16), slice(17, 20)])
+def test_a_segment_with_a_corrupt_header_is_dropped_only_by_force(replica, zeroed):
+    data = replica(1)
+    _, newest = write_segments(data, [1], [2, 3])
+    contents = bytearray(newest.read_bytes())
+    contents[zeroed] = bytes(zeroed.stop - zeroed.start)
+    newest.write_bytes(contents)
+    done = recover(data)
+    assert done.exit_code == 1 and "whole newest segment" in done.stderr and "--force" in done.stderr
+    assert newest.read_bytes() == contents
+    assert "from entry 2 on" in recover(data, "--force").stdout
+
+
+@pytest.mark.parametrize("rest", [b"", bytes(100), None])
+def test_a_log_of_which_nothing_is_left_needs_no_force(replica, rest):
+    data = replica(1)
+    write_segments(data, [1, 2])
+    for segment in data.glob("wal-*"):
+        segment.unlink() if rest is None else segment.write_bytes(rest)
+    assert "--force" not in recover(data).stderr
+
+
 def last_entry(data):
     return read_log(UnlockedDirectory(data)).entries[-1]
 
