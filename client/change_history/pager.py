@@ -8,6 +8,10 @@ fields of requests and pages, and `shardkv/server/history.py` serves them.
 A change stays in the log of the group that made it, so each group that held the keys during the period is read
 (`plan.py`). Versions ascend within each log, and those of one key ascend across migrations. The merge
 therefore yields each key's changes in order, while it holds only one page per group.
+
+Groups apply a cross-group transaction after its commit, but `undo` dates it by its last vote
+(`shardkv/state/change_details.py`). So its changes are listed with the time of the last vote that was read.
+A user can then give a listed time to `undo`.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -47,6 +51,7 @@ from shardkv.wire.util.text import format_time
 logger = logging.getLogger(__name__)
 
 MAX_SKEW_SECONDS = 60  # A time that is further ahead of this machine's clock is taken for a mistake.
+MAX_VOTES = 50_000  # A transaction's changes follow its votes closely, so a listing forgets older ones.
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +150,8 @@ class _GroupLog:
 class HistoryPager:
     """The state of one listing. Its coroutines run on the clerk's event loop."""
 
-    _detail = Detail.NONE
+    _detail = Detail.WITHIN_SPAN
+    _lists_ttl_changes = False
 
     def __init__(self, span: Span, since: datetime | float, allows_gaps: bool) -> None:
         self._span = span
@@ -153,6 +159,7 @@ class HistoryPager:
         self._allows_gaps = allows_gaps
         self._logs: list[_GroupLog] | None = None  # The logs that are not exhausted. It is None until planned.
         self.retention = Retention()  # The rule in the shard map with which the listing was planned.
+        self._voted_ms = OrderedDict[int, int]()  # The time of each recent transaction, by its id.
         if isinstance(since, datetime):
             _warn_if_future(since)
 
@@ -189,11 +196,17 @@ class HistoryPager:
             found.append(self._to_change(first.gid, first.changes.popleft()))
 
     def _on_page(self, gid: Gid, page: HistoryPage) -> None:
-        """A subclass may inspect each page here, before its changes are converted."""
+        """Note what a page has besides its changes, before those are converted."""
+        for transaction in page.transactions:
+            self._voted_ms[transaction.id] = max(transaction.wall_ms, self._voted_ms.get(transaction.id, 0))
+        while len(self._voted_ms) > MAX_VOTES:
+            self._voted_ms.popitem(last=False)
 
     def _to_change(self, gid: Gid, logged: LoggedChange) -> PastChange:
         """Convert a change from the log of this group."""
         version, wall_ms, key, value, previous, *_ = logged
+        if logged.transaction:
+            wall_ms = min(wall_ms, self._voted_ms.get(logged.transaction, wall_ms))
         is_known = previous != UNKNOWN_PREVIOUS
         return PastChange(key, to_datetime(wall_ms), version, value, unpack_previous(previous), is_known)
 
@@ -245,7 +258,7 @@ class HistoryPager:
             _check_page(log, request, page)
         log.has_begun = True
         self._on_page(log.gid, page)
-        log.changes.extend(page.changes)
+        log.changes.extend(each for each in page.changes if self._lists_ttl_changes or not each.kept_version)
         is_last = page.upto >= page.through or _is_cut_short(request, page)
         after_version = page.changes[-1].version if page.ends_inside_entry else 0
         following = request._replace(after=page.upto, through=page.through, after_version=after_version)

@@ -48,6 +48,7 @@ class UndoPager(HistoryPager):
     """A listing of `TimedChange`s. It continues past `until`, because later writes must be spared."""
 
     _detail = Detail.FULL
+    _lists_ttl_changes = True
 
     def __init__(
         self, span: Span, since: datetime | float, until: datetime | float | None, allows_gaps: bool

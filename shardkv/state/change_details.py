@@ -1,6 +1,6 @@
 """Records transactions and changes of TTLs in the change log's rows, which `undo` needs. Deterministic.
 
-These *details* exist from `Feature.COMPLETE_ROWS` on. `history` and watches do not show them.
+These *details* exist from `Feature.COMPLETE_ROWS` on. `history` uses only their times, and watches nothing.
 
 A transaction is *announced* in a row, with an id and a range that covers all keys that it writes. Each of its
 changes has that id. A single-group transaction is announced in the row of its changes.

@@ -19,7 +19,7 @@ LAST_ENTRY = (1 << 64) - 1  # The page after this entry has a summary instead of
 
 
 class Detail(IntEnum):
-    """What a page has besides the writes. Only `undo` asks for more (`shardkv/state/change_details.py`)."""
+    """What a page has besides the writes (`shardkv/state/change_details.py`)."""
 
     NONE = 0
     WITHIN_SPAN = 1  # It has transactions and changes of TTLs, but names no key outside the requested span.

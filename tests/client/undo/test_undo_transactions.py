@@ -1,6 +1,7 @@
 """`undo` reverts whole transactions, or writes nothing."""
 
 import asyncio
+from datetime import timedelta
 from random import Random
 from unittest import mock
 
@@ -96,6 +97,23 @@ async def test_a_transaction_counts_at_its_commit_however_late_the_groups_apply_
     with pytest.raises(UndoConflict, match="'z' with 'a'"):
         await clerk.undo("z", since=before, until=after)
     assert outcomes(await clerk.undo("", since=before, until=after)) == {"deleted": "a z"}
+
+
+@three_groups
+async def test_the_time_that_history_shows_for_a_transaction_is_the_one_that_undo_uses(world):
+    clerk, before = await begin_with_equal_clocks(world)
+    await commit_and_abandon(world, "1")
+    await asyncio.sleep(1)
+    assert await stored(clerk) == {"a": "1", "z": "1"}
+    await clerk.expire("a", 1000)
+    first, second = [change.time async for change in clerk.history("", since=before)]
+    assert first == second
+    for period, expected in [
+        ({"since": before, "until": first - timedelta(milliseconds=1)}, {}),
+        ({"since": first}, {"deleted": "a z"}),
+        ({"since": before, "until": first}, {"deleted": "z", "written_later": "a"}),
+    ]:
+        assert outcomes(await clerk.undo("", **period, dry_run=True, partial=True)) == expected
 
 
 @mock.patch.object(plan, "PAGE_KEYS", 1)
