@@ -57,7 +57,7 @@ def made_from(source: str) -> str:
     notice = f"\nGENERATED from `{source}` by `scripts/unasync.py`: edit that file, not this one.\n"
     text = text.replace('"""\n\nfrom __future__', f'{notice}"""\n\nfrom __future__', 1)
     for command in (
-        ["check", "--fix", "--select=I,UP028,C416", "--unsafe-fixes", "--quiet"],
+        ["check", "--fix", "--select=I,F401,UP028,C416", "--unsafe-fixes", "--quiet"],
         ["format", "--quiet"],
     ):
         ruff = [sys.executable, "-m", "ruff", *command, f"--stdin-filename={MADE[source]}", "-"]

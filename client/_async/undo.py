@@ -6,6 +6,7 @@ keys page by page. The plan and the rules are in `client/undo/`.
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -94,7 +95,8 @@ class AsyncUndo(AsyncTransactions):
                 plan.clear()
                 pager = UndoPager(span, since, until, allows_gaps=True)
                 await self._read_history(plan, pager, seconds)
-            plan.finish(pager.period_ms(), has_all_transactions=pager.is_detailed and gap is None)
+            for _ in plan.finish(pager.period_ms(), has_all_transactions=pager.is_detailed and gap is None):
+                await asyncio.sleep(0)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, pager.is_detailed, is_strict)
 
             result: UndoResult[bytes] = UndoResult(pager.end_of_period(), gap)

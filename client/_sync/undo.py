@@ -8,6 +8,7 @@ GENERATED from `client/_async/undo.py` by `scripts/unasync.py`: edit that file, 
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -96,7 +97,8 @@ class Undo(Transactions):
                 plan.clear()
                 pager = UndoPager(span, since, until, allows_gaps=True)
                 self._read_history(plan, pager, seconds)
-            plan.finish(pager.period_ms(), has_all_transactions=pager.is_detailed and gap is None)
+            for _ in plan.finish(pager.period_ms(), has_all_transactions=pager.is_detailed and gap is None):
+                time.sleep(0)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, pager.is_detailed, is_strict)
 
             result: UndoResult[bytes] = UndoResult(pager.end_of_period(), gap)

@@ -22,7 +22,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from shardkv.client.undo.pager import TimedChange
-from shardkv.client.undo.records import ChangeFacts, KeyRecord, facts_of, fold
+from shardkv.client.undo.records import ChangeFacts, KeyFolder, KeyRecord, facts_of
 from shardkv.wire.kv.history import LoggedTransaction
 from shardkv.wire.util.error_kind import ErrorWithKind
 
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from sqlite3 import Connection
 
 CACHE_KB = 8 << 10
+STEP_CHANGES = 2000  # After this many changes, `finish` lets other tasks run.
+SMALL_VALUE_BYTES = 1024  # Storing such a value costs less than finding out whether it is needed.
 # A page of keys that is compared and written ends with the unit that reaches one of these limits.
 PAGE_KEYS = 500
 PAGE_BYTES = 1 << 20
@@ -44,9 +46,13 @@ class PlanFileError(OSError, ErrorWithKind, kind="PlanFileError"):
 
 _FACTS = ChangeFacts.__match_args__
 _STORED_FIELDS = KeyRecord.__match_args__[:-2]  # The remaining two are `unit` and `previous`.
+_stored_fields = attrgetter(*_STORED_FIELDS)
 # The previous value is the last column, so that reading the others does not read its pages.
 _SCHEMA = (
     f"CREATE TABLE changes ({', '.join(_FACTS)}, previous)",
+    "CREATE INDEX by_key ON changes (key)",
+    # The keys with a write that cannot count as before the period. No later write has a value that is needed.
+    "CREATE TABLE written (key PRIMARY KEY) WITHOUT ROWID",
     "CREATE TABLE transactions (id INTEGER PRIMARY KEY, wall_ms, is_outside, outside_key, first_record)",
     f"CREATE TABLE records (number INTEGER PRIMARY KEY, {', '.join(_STORED_FIELDS)})",
 )
@@ -57,10 +63,11 @@ _ADD_TRANSACTION = """
     INSERT INTO transactions VALUES (?, ?, ?, ?, NULL) ON CONFLICT (id) DO UPDATE SET
         wall_ms = max(wall_ms, excluded.wall_ms), is_outside = is_outside AND excluded.is_outside"""
 # The listing begins with the period. So a transaction that it does not announce has voted before that.
-_DATE_BY_VOTES = """
-    UPDATE changes SET wall_ms = coalesce((SELECT wall_ms FROM transactions WHERE id = transaction_id), -1)
-    WHERE transaction_id"""
-_SELECT_CHANGES = f"SELECT rowid, {', '.join(_FACTS)} FROM changes ORDER BY key, rowid"
+_SELECT_CHANGES = f"""
+    SELECT rowid, key, CASE WHEN ? AND transaction_id
+        THEN coalesce((SELECT wall_ms FROM transactions WHERE id = transaction_id), -1)
+        ELSE wall_ms END, {", ".join(_FACTS[2:])}
+    FROM changes ORDER BY key, rowid"""
 _SELECT_TRANSACTION = "SELECT is_outside, outside_key, first_record FROM transactions WHERE id = ?"
 _SELECT_RECORDS = f"""
     SELECT {", ".join(_STORED_FIELDS)}, unit_of(number) AS unit FROM records
@@ -81,30 +88,32 @@ class UndoPlan:
             self._execute(statement)
 
     def clear(self) -> None:
-        self._execute("DELETE FROM changes")
-        self._execute("DELETE FROM transactions")
+        for table in ("changes", "written", "transactions"):
+            self._execute(f"DELETE FROM {table}")
 
     def add(self, changes: Iterable[TimedChange], transactions: Iterable[LoggedTransaction] = ()) -> None:
         """Add a page of the listing. The changes of each key must come in order."""
-        self._database.executemany(_ADD_CHANGE, [(*facts_of(each), each.previous) for each in changes])
         self._database.executemany(_ADD_TRANSACTION, transactions)
+        self._database.executemany(_ADD_CHANGE, [self._row_of(each) for each in changes])
 
-    def finish(self, period_ms: range, has_all_transactions: bool) -> None:
-        """Build the records. If the listing may lack transactions, any keys may belong together."""
-        if has_all_transactions:
-            self._execute(_DATE_BY_VOTES)
-        self._execute("CREATE INDEX by_key ON changes (key)")
-        numbered = ((row[0], ChangeFacts(*row[1:])) for row in self._execute(_SELECT_CHANGES))
-        stored_fields = attrgetter(*_STORED_FIELDS)
-        for _, changes in groupby(numbered, key=lambda each: each[1].key):
-            record, transactions = fold(changes, period_ms)
-            if record is None:
+    def finish(self, period_ms: range, has_all_transactions: bool) -> Iterator[None]:
+        """Build the records, in short steps. If the listing may lack transactions, any keys may be linked."""
+        rows = enumerate(self._execute(_SELECT_CHANGES, (has_all_transactions,)), 1)
+        for _, rows_of_key in groupby(rows, key=lambda each: each[1][1]):
+            folder = KeyFolder(period_ms)
+            for count, (number, *facts) in rows_of_key:
+                folder.add(number, ChangeFacts(*facts))
+                if count % STEP_CHANGES == 0:
+                    yield
+            if (record := folder.record) is None:
                 continue
             number = len(self._parents)
             self._parents.append(number if has_all_transactions else 0)
-            for transaction in transactions:
+            for count, transaction in enumerate(folder.transactions, 1):
                 self._link(number, record, transaction)
-            self._execute(_ADD_RECORD, (number, *stored_fields(record)))
+                if count % STEP_CHANGES == 0:
+                    yield
+            self._execute(_ADD_RECORD, (number, *_stored_fields(record)))
 
     def pages(self, only_incomplete: bool = False) -> Iterator[list[KeyRecord]]:
         """The records, or only those whose earlier value or TTL is unknown, by unit and then by key."""
@@ -124,6 +133,16 @@ class UndoPlan:
             size += len(record.key) + len(record.previous or b"") + record.value_bytes
         if page:
             yield page
+
+    def _row_of(self, change: TimedChange) -> tuple[object, ...]:
+        """The row of a change. It omits a large previous value that an earlier write makes unnecessary."""
+        facts = facts_of(change)
+        if len(change.previous or b"") > SMALL_VALUE_BYTES:
+            if self._execute("SELECT 1 FROM written WHERE key = ?", (change.key,)).fetchone():
+                return *facts._replace(is_value_known=False), None
+            if not change.transaction or self._execute(_SELECT_TRANSACTION, (change.transaction,)).fetchone():
+                self._execute("INSERT INTO written VALUES (?)", (change.key,))
+        return *facts, change.previous
 
     def _link(self, number: int, record: KeyRecord, transaction: int) -> None:
         """Put a record into the unit of a transaction that has changed its key."""

@@ -14,7 +14,6 @@ the earlier value. Without such a write, the key still has that value.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -86,22 +85,32 @@ def facts_of(change: TimedChange) -> ChangeFacts:
     )
 
 
-def fold(changes: Iterable[tuple[int, ChangeFacts]], period_ms: range) -> tuple[KeyRecord | None, list[int]]:
-    """Fold a key's numbered changes. Returns its record, if it has changed in the period, and the ids of the
-    transactions that have changed it then.
+class KeyFolder:
+    """Folds the changes of one key, which must be added in order."""
 
-    A key that has merely expired in the period, and was written later, has nothing to revert. It gets no
-    record, so that it is not in the way of the other keys.
-    """
-    record = None
-    has_only_expired = True
-    transactions = []
-    for number, change in changes:
-        is_in_period = change.wall_ms in period_ms
+    def __init__(self, period_ms: range) -> None:
+        self._period_ms = period_ms
+        self._record: KeyRecord | None = None
+        self._has_only_expired = True
+        self.transactions: list[int] = []  # The ids of those that have changed the key in the period.
+
+    @property
+    def record(self) -> KeyRecord | None:
+        """The key's record, if it has changed in the period.
+
+        A key that has merely expired in the period, and was written later, has nothing to revert. It gets no
+        record, so that it is not in the way of the other keys.
+        """
+        record = self._record
+        return None if record is not None and record.is_written_later and self._has_only_expired else record
+
+    def add(self, number: int, change: ChangeFacts) -> None:
+        is_in_period = change.wall_ms in self._period_ms
+        record = self._record
         if record is None:
             if not is_in_period:
-                continue
-            record = KeyRecord(change.key, change.is_ttl_known, change.deadline)
+                return
+            record = self._record = KeyRecord(change.key, change.is_ttl_known, change.deadline)
         if change.is_write:
             if not record.first_write:
                 record.first_write = number
@@ -112,13 +121,10 @@ def fold(changes: Iterable[tuple[int, ChangeFacts]], period_ms: range) -> tuple[
         record.was_lock |= bool(change.replaces_lock)
         if not is_in_period:
             record.is_written_later |= not change.is_expiry
-            continue
-        has_only_expired &= bool(change.is_expiry)
+            return
+        self._has_only_expired &= bool(change.is_expiry)
         if change.transaction_id:
-            transactions.append(change.transaction_id)
-    if record is not None and record.is_written_later and has_only_expired:
-        return None, []
-    return record, transactions
+            self.transactions.append(change.transaction_id)
 
 
 def _is_expiry(change: TimedChange) -> bool:

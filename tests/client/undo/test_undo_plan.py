@@ -25,10 +25,15 @@ def change(**fields):
     return TimedChange(**usual | {"wall_ms": UNTIL_MS, "previous_ttl": PreviousTtl.NONE} | fields)
 
 
+def finish(plan):
+    """Build the records, and return the number of pauses."""
+    return len(list(plan.finish(PERIOD, has_all_transactions=True)))
+
+
 def outcome(changes, current, has_gap=False, has_ttl_changes=True):
     with temporary_plan() as plan:
         plan.add(changes)
-        plan.finish(PERIOD, has_all_transactions=True)
+        finish(plan)
         ((record,),) = plan.pages()
     return UndoRules(False, has_gap, lambda deadline: deadline, has_ttl_changes).decide(record, current).outcome
 
@@ -85,7 +90,7 @@ def test_pages_are_limited_by_the_earlier_and_the_current_values():
         for key in (b"d", b"c", b"b", b"a"):
             plan.add([change(key=key, value=bytes(PAGE_BYTES // 4), previous=bytes(PAGE_BYTES // 4 - 1))])
         plan.add([change(key=b"e", previous=None, previous_ttl=PreviousTtl.UNKNOWN)])
-        plan.finish(PERIOD, has_all_transactions=True)
+        finish(plan)
         pages = [[each.key for each in page if not each.was_lock] for page in plan.pages()]
         assert pages == [[b"a", b"b"], [b"c", b"d"], [b"e"]] and not list(plan.pages(only_incomplete=True))
 
@@ -106,7 +111,7 @@ def test_a_page_divides_only_a_unit_that_exceeds_the_limit():
             changes = [change(key=key.encode(), transaction=transaction) for key in keys]
             plan.add(changes, [LoggedTransaction(transaction, UNTIL_MS, False, b"")])
         plan.add([change(key=b"b"), change(key=b"d")])
-        plan.finish(PERIOD, has_all_transactions=True)
+        finish(plan)
         assert [b"".join(each.key for each in page) for page in plan.pages()] == [b"acf", b"bd", b"ghij", b"k"]
 
 
@@ -114,8 +119,40 @@ def test_a_page_counts_the_values_of_keys_whose_ttl_alone_has_changed():
     with temporary_plan() as plan:
         expire = {"value": None, "previous": None, "kept_version": VERSION, "kept_bytes": PAGE_BYTES}
         plan.add([change(key=b"a", **expire), change(key=b"b", **expire)])
-        plan.finish(PERIOD, has_all_transactions=True)
+        finish(plan)
         assert len(list(plan.pages())) == 2
+
+
+@pytest.mark.parametrize(("transaction", "first_in_period"), [(0, 0), (1, 0), (2, 1)])
+def test_a_key_that_is_rewritten_often_needs_room_for_one_large_value(transaction, first_in_period):
+    """Only the transaction 1 has voted in the period."""
+    with temporary_plan() as plan:
+        plan.add([change(previous=bytes(2000))])
+        plan.clear()
+        plan._execute("PRAGMA max_page_count = 100")
+        values = [bytes([number]) * 100_000 for number in range(30)]
+        changes = [change(previous=each, transaction=0 if each[0] else transaction) for each in values]
+        plan.add(changes, [LoggedTransaction(1, UNTIL_MS, False, b"")])
+        finish(plan)
+        ((record,),) = plan.pages()
+        assert record.is_value_known and record.previous == values[first_in_period]
+
+
+def test_an_omitted_value_is_unknown_if_a_clock_has_stepped_back():
+    with temporary_plan() as plan:
+        plan.add([change(previous=bytes(2000), wall_ms=LATER), change(previous=bytes(2000))])
+        finish(plan)
+        ((record,),) = plan.pages()
+        assert not record.is_value_known
+
+
+@mock.patch.object(plan_module, "STEP_CHANGES", 10)
+@pytest.mark.parametrize(("keys", "transaction", "pauses"), [(1, 0, 5), (50, 0, 5), (1, 1, 10)])
+def test_a_large_plan_is_built_in_steps(keys, transaction, pauses):
+    with temporary_plan() as plan:
+        changes = [change(key=b"%d" % (number % keys), transaction=transaction) for number in range(50)]
+        plan.add(changes, [LoggedTransaction(1, UNTIL_MS, False, b"")])
+        assert finish(plan) == pauses
 
 
 def test_a_full_temporary_file_names_the_remedy_and_other_errors_pass():
