@@ -352,8 +352,14 @@ class ClerkCore:
         """
         self.deadlines.withdraw_and_time_out(part, unparked=[])
 
-    def withdraw_if_blocked(self, commit: TransactionOperation, make_error: Callable[[], Exception]) -> None:
-        """Fail a commit that waits for a lock or behind a stuck write, if no attempt of it can be applied."""
+    def withdraw_if_blocked(
+        self, commit: TransactionOperation, stuck_seconds: float, make_error: Callable[[], Exception]
+    ) -> None:
+        """Fail a commit that waits for a lock or behind a stuck write, if no attempt of it can be applied.
+
+        A write is stuck if its caller has given up, or if its two-phase commit has run for `stuck_seconds`.
+        A commit whose line advances keeps its place.
+        """
         if commit.waiter is None or commit.sent:
             return
         if commit.waiter is DETACHED:
@@ -361,7 +367,10 @@ class ClerkCore:
                 self._coordinator.withdraw(commit, make_error)
             return
         first = commit.unfinished_predecessor() or commit
-        if first.cause is WaitCause.LOCKED_KEY or first.waiter is DETACHED or commit in self.orphans.held:
+        is_stuck = first.waiter is DETACHED
+        if isinstance(first, TransactionOperation) and first.two_phase is not None:
+            is_stuck = self.loop.time() - first.two_phase.began_at >= stuck_seconds
+        if is_stuck or first.cause is WaitCause.LOCKED_KEY or commit in self.orphans.held:
             self.operations.fail(commit, make_error())
 
     def finish_transaction(self, transaction: Operation) -> None:

@@ -374,18 +374,19 @@ class ProxyClerk(LoginClerk):
     async def send_write(self, make_operation: OperationFactory, timeout: float | None) -> tuple[int, bytes]:
         """All commits pass through here. Raises KeysBlocked if one of several keys blocks a commit for long."""
         core, timer = self._internals.clerk_core, None
+        short_wait = SHORT_WAIT_SHARE * self.timeout
 
         def withdraw(commit: TransactionOperation) -> None:
             nonlocal timer
             timer = core.loop.call_later(WITHDRAWAL_RETRY_SECONDS, withdraw, commit)
-            core.withdraw_if_blocked(commit, lambda: KeysBlocked({key for _, key, _ in commit.body.writes}))
+            core.withdraw_if_blocked(commit, short_wait, lambda: KeysBlocked(set(commit.written)))
 
         def make_watched(deadline: float, waiter: Waiter) -> Operation:
             nonlocal timer
             operation = make_operation(deadline, waiter)
             # With more keys, the probes would cost too much.
             if isinstance(operation, TransactionOperation) and 1 < len(operation.written) <= MAX_SHARED_KEYS:
-                timer = core.loop.call_later(SHORT_WAIT_SHARE * self.timeout, withdraw, operation)
+                timer = core.loop.call_later(short_wait, withdraw, operation)
             return operation
 
         try:

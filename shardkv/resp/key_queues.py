@@ -45,7 +45,9 @@ MAX_COMMANDS = 512  # Executing this many commands blocks the event loop for a f
 MAX_KEYS = MAX_PART_KEYS // 2  # A command with more keys may need several participants, and runs alone.
 # The commits of a queue follow one another, so each must take several of the widest commands.
 MAX_SHARED_KEYS = 8 * MAX_KEYS
-MAX_READ_BYTES = 16 << 20  # A transaction that has read this much reads the keys of no further command.
+# A transaction that has read this much reads the keys of no further command. The next one reads shared values
+# again, so this is as near to the limit of a `ReadBudget` as a wrong estimate allows.
+MAX_READ_BYTES = 48 << 20
 
 QueueName = tuple[bytes, Groups]  # The key, and the groups of all keys of its commands.
 Outcome = list[Reply] | Exception | None  # None means that nothing was done, and the command must run alone.

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from shardkv.resp import connection, transaction
+from shardkv.resp.deadlines import SHORT_WAIT_SHARE
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import count_bytes_read, kind_of, multi, now, record_commits, start_proxy
@@ -47,6 +48,15 @@ async def test_commands_that_read_the_same_large_values_share_those_reads(world)
     await proxy.connect().pipeline([["SET", key, bytes(1 << 20)] for key in pages])
     commits, lengths = record_commits(proxy), [["STRLEN", key] for key in pages]
     replies = await at_once(proxy, [multi(*lengths, ADD, ["INCR", f"own{number}"]) for number in range(30)])
+    assert set(map(kind_of, replies)) == {"OK"} and len(commits) <= 3
+
+
+@in_one_group
+async def test_commands_that_each_read_one_of_many_large_values_share_those_reads(world):
+    proxy, pages = await start_proxy(world), [f"page{number}" for number in range(24)]
+    await proxy.connect().pipeline([["SET", key, bytes(1 << 20)] for key in pages])
+    commits = record_commits(proxy)
+    replies = await at_once(proxy, [multi(["STRLEN", key], ADD) for key in pages * 5])
     assert set(map(kind_of, replies)) == {"OK"} and len(commits) <= 3
 
 
@@ -135,6 +145,22 @@ async def test_a_stream_of_blocked_commands_fails_no_other_and_goes_on_when_the_
     await asyncio.sleep(10)
     assert kind_of((await at_once(proxy, [multi(ADD, ["SET", keys[0], 1])]))[0]) == "OK"
     assert int(await proxy.connect()("GET", "a")) == len(healthy) + kinds.count("OK") + 1
+
+
+@in_world(shards=1, controllers=1)
+async def test_commits_across_groups_keep_their_order_in_a_long_line_that_advances(world):
+    await spread(world)
+    proxy, finished = await start_proxy(world), []
+    await proxy.connect()("MSET", "a", "first", "z", "first")
+
+    async def write(number):
+        assert kind_of(await proxy.connect()("MSET", "a", number, "z", number)) == "OK"
+        finished.append(number)
+
+    began = now()
+    await asyncio.gather(*map(write, range(200)))
+    assert now() - began > 1.5 * SHORT_WAIT_SHARE * 4, "the line must be long enough for a withdrawal"
+    assert finished == list(range(200))
 
 
 @in_world(shards=1, controllers=1)

@@ -227,6 +227,7 @@ class Coordinator:
             return
         deadline = transaction.deadline
         state = CommitState(transaction.waiter, deadline)
+        state.began_at = self._loop.time()
         state.lane_bits = transaction.lane_bits & BULK_LANE
         # From here on `state` notifies the caller. The operation stays outstanding until `finish_transaction`,
         # even past the caller's deadline, so that later writes to its keys keep waiting.
@@ -1089,6 +1090,7 @@ class CommitState:
         "_is_notified",
         "_waiter",
         "attempt",
+        "began_at",
         "deadline",
         "give_up_at",
         "holds_back_later_calls",
@@ -1102,6 +1104,7 @@ class CommitState:
         "reservation",
     )
     attempt: Attempt
+    began_at: float  # When the coordinator took the transaction, by the clock of the event loop.
 
     def __init__(self, waiter: Waiter, deadline: float) -> None:
         self._waiter, self.deadline = waiter, deadline  # Both belong to the caller.
