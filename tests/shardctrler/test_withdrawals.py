@@ -256,6 +256,8 @@ def test_only_our_own_certificates_are_known_to_be_backdated(tmp_path):
 
     foreign = decoded | {"notBefore": "Jan  1 00:00:00 2030 GMT", "notAfter": "Jan  1 00:00:00 2031 GMT"}
     assert issued_ms(foreign) == 1000 * datetime(2030, 1, 1, tzinfo=UTC).timestamp()
+    for year in (1, 1969):
+        assert issued_ms(foreign | {"notBefore": f"Jan  1 00:00:00 {year} GMT"}) == 0
 
 
 def test_removed_users_count_towards_the_limit_of_revocations_only_for_the_previous_release():

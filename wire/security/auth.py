@@ -216,9 +216,12 @@ def issued_ms(certificate: Mapping[str, Any] | None) -> int:
     """
     if not certificate or "notBefore" not in certificate:
         return 0
-    start, end = (cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
+    try:
+        start, end = (cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
+    except ValueError:  # A CA may leave the start at the year 1, which this function cannot parse.
+        return 0
     if end - start != BACKDATING_SECONDS + VALIDITY_DAYS * 86_400:
-        return 1000 * start
+        return max(0, 1000 * start)
     return 1000 * (start + BACKDATING_SECONDS) + int(certificate["serialNumber"], 16) % 1000
 
 
