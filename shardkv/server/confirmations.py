@@ -70,7 +70,7 @@ def aligned_deadline(now: float, seconds: float) -> float:
 
 
 class UnresolvedWrites:
-    """The keys of the transactions that this replica has seen prepared for `UNRESOLVED_SECONDS`."""
+    """The keys of the transactions that may have been prepared at this replica for `UNRESOLVED_SECONDS`."""
 
     def __init__(self, machine: ShardMachine) -> None:
         self._machine = machine
@@ -87,6 +87,9 @@ class UnresolvedWrites:
         return bool(self._overdue) and any(self._keys.overlaps(*span) for span in segment.ranges)
 
     def _check(self, now: float) -> None:
+        # Idle polls can be seconds apart. A participant that appears in such a pause may be as old as that.
+        is_after_pause = now - self._checked_at >= UNRESOLVED_SECONDS
+        appeared_at = self._checked_at if is_after_pause else now
         self._checked_at = now
         by_shard = self._machine.participants.by_shard
         prepared = [
@@ -95,7 +98,7 @@ class UnresolvedWrites:
             for session, number, state in participants.states()
             if state is PREPARED
         ]
-        self._first_seen = {name: self._first_seen.get(name, now) for name in prepared}
+        self._first_seen = {name: self._first_seen.get(name, appeared_at) for name in prepared}
         overdue = {name for name, seen_at in self._first_seen.items() if now - seen_at >= UNRESOLVED_SECONDS}
         if overdue != self._overdue:
             self._overdue = overdue
