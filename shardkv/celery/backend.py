@@ -244,7 +244,8 @@ class Backend(KeyValueStoreBackend):
         is_waiting = partial(chord.is_waiting_for, str(request.id), request.group_index)
         if not outlast_outage(is_waiting, self.max_retries):
             return
-        outlast_outage(partial(chord.bury, str(request.id)), self.max_retries)
+        if not outlast_outage(partial(chord.bury, str(request.id)), self.max_retries):
+            return
         cause = error.__cause__ if isinstance(error, exceptions.ChordError) else error
         try:
             raise exceptions.ChordError(f"Dependency {request.id} raised {error!r}") from cause

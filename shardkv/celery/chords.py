@@ -8,7 +8,7 @@ These keys lie below chords/GROUP/:
     size                the number of members, which Celery sets before it sends the last one
     members/INDEX/TASK  the outcome of a member
     added/TASK          a member that `add_to_chord` has added later
-    buried/TASK         a member whose burial has failed the callback, until it is put back
+    buried/TASK         a buried member, until it is put back; `FIRST` marks the one that fails the callback
     count               the number of keys in members/, minus the number in added/
     header              the shape of the header, only if that has nested groups
     sender              the member that sends the callback
@@ -23,8 +23,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from shardkv import Transaction
 from shardkv.celery.options import TUNING
 from shardkv.celery.store import Store
+
+FIRST = b"first"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +79,18 @@ class Chord:
             size = int(values[size_key] or 0)
         return size > 0 and count == size
 
-    def bury(self, task_id: str) -> None:
-        self._clerk.put(self._key("buried", task_id), b"", ttl=self._ttl)
+    def bury(self, task_id: str) -> bool:
+        """Return whether this member must fail the callback, because no other one was buried before it."""
+        key = self._key("buried", task_id)
+
+        def record(tx: Transaction) -> bool:
+            role = tx.get(key)
+            if role is None:
+                role = b"" if tx.scan(prefix=self._key("buried", ""), limit=1) else FIRST
+                tx.put(key, role, ttl=self._ttl)
+            return role == FIRST
+
+        return self._clerk.transact(record)
 
     def put_back(self, task_id: str) -> bool:
         """Return whether the member was buried, and no other one still is."""

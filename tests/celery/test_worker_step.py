@@ -172,6 +172,21 @@ def test_a_chord_is_pending_and_completes_once_all_its_buried_members_are_put_ba
     assert app.AsyncResult(result.id).get(0) == [1, 2]
 
 
+def test_only_the_first_buried_member_fails_the_callback_of_a_chord(app, burials, monkeypatch):
+    echo, fail_callback = app.tasks["echo"], Mock()
+    monkeypatch.setattr(type(app.backend), "chord_error_from_stack", fail_callback)
+    result = chord([echo.s(n) for n in range(3)], echo.s(), app=app)()
+    with app.connection() as connection:
+        receiver = Receiver(connection, "celery")
+        for _ in range(6):
+            receiver.next().requeue()
+    burials.fail_buried_tasks("celery")
+    assert fail_callback.call_count == 1
+    # A worker that has died during a burial leaves it to another, which must still fail the callback.
+    state = app.backend._chord(result.parent.id)
+    assert sorted(state.bury(member.id) for member in result.parent.results) == [False, False, True]
+
+
 def test_a_worker_withdraws_the_failure_of_a_chord_that_follows_the_task(app, burials, consumer, clerk):
     echo, queue = app.tasks["echo"], clerk.queue("celery/queues/celery")
     result = (echo.s(1) | chord([echo.s(), echo.s()], echo.s(), app=app)).delay()
