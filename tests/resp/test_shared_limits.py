@@ -154,6 +154,7 @@ async def test_commits_across_groups_keep_their_order_in_a_long_line_that_advanc
     await proxy.connect()("MSET", "a", "first", "z", "first")
 
     async def write(number):
+        await asyncio.sleep(0.001 * number)
         assert kind_of(await proxy.connect()("MSET", "a", number, "z", number)) == "OK"
         finished.append(number)
 
