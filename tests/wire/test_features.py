@@ -8,11 +8,11 @@ from shardkv.wire.kv.features import FLOOR, FRAME_VERSIONS, LEVEL, RELEASE_LEVEL
 from tests.check.sources import ROOT
 
 
-def test_the_manual_lists_each_level_with_its_release():
+def test_the_manual_lists_each_level_above_the_floor_with_its_release():
     section = (ROOT / "docs/formats.md").read_text().partition("## Levels")[2].partition("\n## ")[0]
-    rows = re.findall(r"(?m)^\| (\d+(?: and \d+)*) \| (\d+\.\d+) \|", section)
-    documented = [(int(level), release) for levels, release in rows for level in levels.split(" and ")]
-    assert documented == sorted({(feature.level, feature.release) for feature in Feature})
+    rows = re.findall(r"(?m)^\| groups: (\d+) \| (\d+\.\d+) \|", section)
+    documented = [(int(level), release) for level, release in rows]
+    assert documented == sorted({(each.level, each.release) for each in Feature if each.level > FLOOR})
 
 
 def test_released_levels_keep_their_meaning():
