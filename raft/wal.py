@@ -509,13 +509,12 @@ def intact_batches(directory: Directory) -> Iterator[tuple[int, bytes]]:
         yield from _SegmentReader(name, _read(directory, name), is_last=False).search_batches()
 
 
-def has_unverifiable_end(directory: Directory) -> bool:
-    """Whether the newest segment has data but no valid batch, as when the salt in its header is corrupt."""
-    names = _segment_names(directory)
-    if not names:
-        return False
-    reader = _SegmentReader(names[-1], _read(directory, names[-1]), is_last=False)
-    return len(reader.data.rstrip(b"\0")) > SEGMENT_HEADER.size and not any(reader.search_batches())
+def unverifiable_segments(directory: Directory) -> Iterator[str]:
+    """Yield the segments that have data but no valid batch, as when the salt in the header is corrupt."""
+    for name in _segment_names(directory):
+        reader = _SegmentReader(name, _read(directory, name), is_last=False)
+        if len(reader.data.rstrip(b"\0")) > SEGMENT_HEADER.size and not any(reader.search_batches()):
+            yield name
 
 
 @dataclass(slots=True)

@@ -146,10 +146,10 @@ def _check(
             f"{data / REINSTATED}, and repeat the command"
         )
     log = _read_log(survivor, directory)
-    if (log.dropped_entries or log.has_unverifiable_end) and not force:
+    if (log.dropped_entries or log.unverifiable) and not force:
         loss = f"the last {plural(log.dropped_entries, 'entry', 'entries')} of the log, including intact ones"
-        if log.has_unverifiable_end:
-            loss = "at least the whole newest segment of the log, whose entries cannot be verified"
+        if not log.dropped_entries:
+            loss = f"all of {', '.join(log.unverifiable)}, whose entries cannot be verified"
         raise Failed(
             f"{data}: {log.corruption}. A recovery would lose {loss}. Choose another replica, or restore a "
             "backup. Otherwise copy the directory, and add --force"

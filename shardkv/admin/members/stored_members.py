@@ -15,7 +15,7 @@ from shardkv.raft.integrity.salvage import salvage_log
 from shardkv.raft.protocol.membership import Membership, MembershipHistory
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.replica import align_log_with_state
-from shardkv.raft.wal import has_unverifiable_end, read_log
+from shardkv.raft.wal import read_log, unverifiable_segments
 from shardkv.state import layout
 from shardkv.storage.tables import read_durable_value
 
@@ -37,7 +37,7 @@ class StoredLog(NamedTuple):
     membership: Membership  # The newest membership in the log, or else in the state.
     corruption: str = ""  # If the log is corrupt, this says where. The membership is then the salvaged log's.
     dropped_entries: int = 0  # See `Salvage`.
-    has_unverifiable_end: bool = False  # The newest segment is dropped, but may have intact entries.
+    unverifiable: tuple[str, ...] = ()  # These segments are dropped, although they may have intact entries.
 
 
 def read_stored_log(directory: RealDirectory, identity: Identity) -> StoredLog:
@@ -55,7 +55,7 @@ def read_stored_log(directory: RealDirectory, identity: Identity) -> StoredLog:
         applied, known = _read_state(directory, identity)
         log, dropped_entries = salvage_log(directory, applied)
         membership = MembershipHistory(applied.index, known, log.entries).current
-        return StoredLog(membership, error.finding, dropped_entries, has_unverifiable_end(directory))
+        return StoredLog(membership, error.finding, dropped_entries, tuple(unverifiable_segments(directory)))
 
 
 def _read_intact_log(directory: RealDirectory, identity: Identity) -> StoredLog:

@@ -203,6 +203,8 @@ def write_segments(data, *segments):
             wal, _ = await open_wal(directory, Random())
             for index in indexes:
                 await wal.append(HardState(1), [Entry(index, 1, EntryKind.NOOP, b"")])
+            if not indexes:
+                await wal.append(HardState(2), [])
             await wal.recorder.record()
             wal.close()
 
@@ -237,14 +239,15 @@ def test_intact_entries_after_a_hole_are_dropped_only_by_force(replica):
 
 
 @pytest.mark.parametrize("zeroed", [slice(0, 40), slice(13, 16), slice(17, 20)])
-def test_a_segment_with_a_corrupt_header_is_dropped_only_by_force(replica, zeroed):
+@pytest.mark.parametrize("later", [[], [[]]], ids=["newest", "before a restart"])
+def test_a_segment_with_a_corrupt_header_is_dropped_only_by_force(replica, zeroed, later):
     data = replica(1)
-    _, newest = write_segments(data, [1], [2, 3])
+    newest = write_segments(data, [1], [2, 3], *later)[1]
     contents = bytearray(newest.read_bytes())
     contents[zeroed] = bytes(zeroed.stop - zeroed.start)
     newest.write_bytes(contents)
     done = recover(data)
-    assert done.exit_code == 1 and "whole newest segment" in done.stderr and "--force" in done.stderr
+    assert done.exit_code == 1 and f"all of {newest.name}" in done.stderr and "--force" in done.stderr
     assert newest.read_bytes() == contents
     assert "from entry 2 on" in recover(data, "--force").stdout
 
