@@ -45,9 +45,9 @@ MAX_COMMANDS = 512  # Executing this many commands blocks the event loop for a f
 MAX_KEYS = MAX_PART_KEYS // 2  # A command with more keys may need several participants, and runs alone.
 # The commits of a queue follow one another, so each must take several of the widest commands.
 MAX_SHARED_KEYS = 8 * MAX_KEYS
-# A transaction that has read this much reads the keys of no further command. The next one reads shared values
-# again, so this is as near to the limit of a `ReadBudget` as a wrong estimate allows.
-MAX_READ_BYTES = 48 << 20
+MAX_READ_BYTES = 16 << 20  # A transaction that has read this much reads the keys of no further command.
+# The next one would read shared values again. So it may go on while all commands together hold less than this.
+SHARED_READ_BYTES = 48 << 20
 
 QueueName = tuple[bytes, Groups]  # The key, and the groups of all keys of its commands.
 Outcome = list[Reply] | Exception | None  # None means that nothing was done, and the command must run alone.
@@ -96,7 +96,7 @@ class KeyQueue:
     # The keys of the last transaction, unless it has failed. They need not be checked for the next one.
     _readable: set[bytes] = field(default_factory=set)
     _probes_writes: bool = False  # Whether a commit was blocked, and some key of the clerk still is.
-    _window: ReadWindow = field(default_factory=lambda: ReadWindow(MAX_READ_BYTES))
+    _window: ReadWindow = field(default_factory=lambda: ReadWindow(MAX_READ_BYTES, SHARED_READ_BYTES))
 
     async def wait(self, command: WaitingCommand) -> Outcome:
         timer = asyncio.get_running_loop().call_at(command.deadline.at, self._time_out, command)

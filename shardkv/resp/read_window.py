@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from math import ceil, inf
 
+from shardkv.resp.read_budget import ReadBudget
 from shardkv.resp.transaction import BufferedExecutor, Footprint, merge_reads
 
 FIRST_COMMANDS = 8  # Before any size is known, a transaction reads the keys of this many commands.
@@ -20,8 +21,9 @@ GROWTH = 8  # Later values may be larger, so the window is at most this multiple
 class ReadWindow:
     """The number of commands that are likely to fit into a transaction. Consecutive transactions share it."""
 
-    def __init__(self, max_read_bytes: int) -> None:
-        self._max_read_bytes = max_read_bytes
+    def __init__(self, max_read_bytes: int, shared_bytes: int = 0) -> None:
+        """A transaction may exceed `max_read_bytes` until all commands of the process hold `shared_bytes`."""
+        self._max_read_bytes, self._shared_bytes = max_read_bytes, shared_bytes
         self._commands = FIRST_COMMANDS
 
     def reset(self) -> None:
@@ -46,7 +48,9 @@ class ReadWindow:
             await execute(window)
             # The keys of the first command do not count. If all commands have them, sharing saves their reads.
             read_bytes = executor.read_bytes - executor.read_bytes_at(footprints[0].reads)
-            fullness = max(executor.fullness, read_bytes / self._max_read_bytes)
+            held_by_others = max(0, ReadBudget.total_bytes - executor.read_bytes)
+            max_bytes = max(self._max_read_bytes, self._shared_bytes - held_by_others)
+            fullness = max(executor.fullness, read_bytes / max_bytes)
             executed = max(1, executor.command_count)
             self._commands = max(self._commands, GROWTH * executed)
             if fullness > 0:

@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.resp import connection, transaction
 from shardkv.resp.deadlines import SHORT_WAIT_SHARE
+from shardkv.resp.read_budget import ReadBudget
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import count_bytes_read, kind_of, multi, now, record_commits, start_proxy
@@ -51,13 +52,19 @@ async def test_commands_that_read_the_same_large_values_share_those_reads(world)
     assert set(map(kind_of, replies)) == {"OK"} and len(commits) <= 3
 
 
-@in_one_group
-async def test_commands_that_each_read_one_of_many_large_values_share_those_reads(world):
-    proxy, pages = await start_proxy(world), [f"page{number}" for number in range(24)]
-    await proxy.connect().pipeline([["SET", key, bytes(1 << 20)] for key in pages])
-    commits = record_commits(proxy)
-    replies = await at_once(proxy, [multi(["STRLEN", key], ADD) for key in pages * 5])
-    assert set(map(kind_of, replies)) == {"OK"} and len(commits) <= 3
+@pytest.mark.parametrize(("held_by_others", "expected"), [(0, range(1, 4)), (40 << 20, range(7, 10))])
+def test_commands_share_the_reads_of_many_large_values_if_there_is_room(held_by_others, expected, monkeypatch):
+    monkeypatch.setattr(ReadBudget, "total_bytes", held_by_others)
+
+    @in_one_group
+    async def scenario(world):
+        proxy, pages = await start_proxy(world), [f"page{number}" for number in range(24)]
+        await proxy.connect().pipeline([["SET", key, bytes(1 << 20)] for key in pages])
+        commits = record_commits(proxy)
+        replies = await at_once(proxy, [multi(["STRLEN", key], ADD) for key in pages * 5])
+        assert set(map(kind_of, replies)) == {"OK"} and len(commits) in expected
+
+    scenario()
 
 
 @pytest.mark.parametrize("counters", [1, 20], ids=["shared", "alone"])
