@@ -8,7 +8,7 @@ These keys lie below chords/GROUP/:
     size                the number of members, which Celery sets before it sends the last one
     members/INDEX/TASK  the outcome of a member
     added/TASK          a member that `add_to_chord` has added later
-    buried/TASK         a buried member, until it is put back; `FIRST` marks the one that fails the callback
+    buried/TASK         a buried member, until it is put back or has an outcome; `FIRST` fails the callback
     count               the number of keys in members/, minus the number in added/
     header              the shape of the header, only if that has nested groups
     sender              the member that sends the callback
@@ -69,9 +69,10 @@ class Chord:
         atomic.add(count_key, 1, ttl=self._ttl)
         # Adding 0 reads the size in the same transaction. It gives 0 while the size is unknown.
         atomic.add(size_key, 0, ttl=self._ttl)
+        atomic.delete(self._key("buried", task_id))  # Its worker may only have been paused.
         results = atomic.execute()
         if results is not None:  # None means that an `expect_absent` has failed, so nothing was written.
-            _, count, size = results
+            _, count, size, _ = results
         else:
             # A repeated member checks again, because its first run may have died before it sent the callback.
             values = self._clerk.read_atomic([count_key, size_key])

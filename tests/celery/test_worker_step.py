@@ -187,6 +187,13 @@ def test_only_the_first_buried_member_fails_the_callback_of_a_chord(app, burials
     assert sorted(state.bury(member.id) for member in result.parent.results) == [False, False, True]
 
 
+def test_a_late_result_ends_the_burial_of_a_member_of_a_chord(app):
+    state = app.backend._chord("group")
+    assert state.bury("paused")
+    state.record("paused", 0, b"")
+    assert state.bury("dead") and state.put_back("dead")
+
+
 def test_a_worker_withdraws_the_failure_of_a_chord_that_follows_the_task(app, burials, consumer, clerk):
     echo, queue = app.tasks["echo"], clerk.queue("celery/queues/celery")
     result = (echo.s(1) | chord([echo.s(), echo.s()], echo.s(), app=app)).delay()
