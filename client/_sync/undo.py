@@ -21,7 +21,7 @@ from shardkv.client.core.requests import Key, check_seconds, quoted, watch_range
 from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost, TransactionTooLarge, UndoConflict
 from shardkv.client.txn.atomic import check_body
-from shardkv.client.undo.checks import NO_DETAILS_WARNING, check_complete, check_gap
+from shardkv.client.undo.checks import NO_DETAILS_WARNING, check_complete, check_gap, late_commit_warning
 from shardkv.client.undo.conflicts import Conflicts
 from shardkv.client.undo.pager import TimedChange, UndoPager
 from shardkv.client.undo.plan import UndoPlan, temporary_plan
@@ -104,6 +104,8 @@ class Undo(Transactions):
             result: UndoResult[bytes] = UndoResult(pager.end_of_period(), gap)
             if not pager.is_detailed:
                 result.warnings.append(NO_DETAILS_WARNING)
+            if commit_ms := plan.late_commit_ms(pager.period_ms()[-1]):
+                result.warnings.append(late_commit_warning(commit_ms))
             if clock_fault := pager.clock_fault():
                 if is_strict:
                     raise UndoConflict(f"nothing was written, because {clock_fault}")

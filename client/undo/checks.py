@@ -11,7 +11,7 @@ from shardkv.shardctrler.shard_map import Retention
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.watches import Span
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_time, plural
 
 NAMED_KEYS = 10  # An error names this many keys for each cause.
 NO_DETAILS_WARNING = (
@@ -37,6 +37,13 @@ class KeyNames:
     def __str__(self) -> str:
         more = ", …" if self._count > len(self._names) else ""
         return f"{plural(self._count, 'key')} ({', '.join(self._names)}{more})"
+
+
+def late_commit_warning(commit_ms: int) -> str:
+    return (
+        "a transaction across groups was still committing at the end of the period, and is not reverted. To "
+        f"revert it too, end the period at {format_time(commit_ms)}"
+    )
 
 
 def check_gap(gap: str, span: Span, retention: Retention, is_partial: bool) -> str:

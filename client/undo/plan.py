@@ -53,15 +53,20 @@ _SCHEMA = (
     "CREATE INDEX by_key ON changes (key)",
     # The keys with a write that cannot count as before the period. No later write has a value that is needed.
     "CREATE TABLE written (key PRIMARY KEY) WITHOUT ROWID",
-    "CREATE TABLE transactions (id INTEGER PRIMARY KEY, wall_ms, is_outside, outside_key, first_record)",
+    "CREATE TABLE transactions (id INTEGER PRIMARY KEY, wall_ms, is_outside, outside_key, first_record, "
+    "first_vote_ms)",
     f"CREATE TABLE records (number INTEGER PRIMARY KEY, {', '.join(_STORED_FIELDS)})",
 )
 _ADD_CHANGE = f"INSERT INTO changes VALUES ({'?, ' * len(_FACTS)}?)"
 _ADD_RECORD = f"INSERT INTO records VALUES (?{', ?' * len(_STORED_FIELDS)})"
 # Each vote has a range that covers all writes of the transaction, so one that lies inside is a proof.
 _ADD_TRANSACTION = """
-    INSERT INTO transactions VALUES (?, ?, ?, ?, NULL) ON CONFLICT (id) DO UPDATE SET
-        wall_ms = max(wall_ms, excluded.wall_ms), is_outside = is_outside AND excluded.is_outside"""
+    INSERT INTO transactions VALUES (?, ?, ?, ?, NULL, NULL) ON CONFLICT (id) DO UPDATE SET
+        wall_ms = max(wall_ms, excluded.wall_ms), is_outside = is_outside AND excluded.is_outside,
+        first_vote_ms = min(coalesce(first_vote_ms, wall_ms), excluded.wall_ms)"""
+_SELECT_LATE_COMMIT = """
+    SELECT max(wall_ms) FROM transactions
+    WHERE first_vote_ms <= :end AND wall_ms > :end AND id IN (SELECT transaction_id FROM changes)"""
 # The listing begins with the period. So a transaction that it does not announce has voted before that.
 _SELECT_CHANGES = f"""
     SELECT rowid, key, CASE WHEN ? AND transaction_id
@@ -114,6 +119,11 @@ class UndoPlan:
                 if count % STEP_CHANGES == 0:
                     yield
             self._execute(_ADD_RECORD, (number, *_stored_fields(record)))
+
+    def late_commit_ms(self, end_ms: int) -> int | None:
+        """The time of a transaction that `history` may list at `end_ms`, although its last vote was later."""
+        commit_ms: int | None = self._execute(_SELECT_LATE_COMMIT, {"end": end_ms}).fetchone()[0]
+        return commit_ms
 
     def pages(self, only_incomplete: bool = False) -> Iterator[list[KeyRecord]]:
         """The records, or only those whose earlier value or TTL is unknown, by unit and then by key."""

@@ -8,8 +8,10 @@ from unittest import mock
 import pytest
 
 from shardkv import UndoConflict
+from shardkv.client.change_history.pager import to_wall_ms
 from shardkv.client.txn import atomic
 from shardkv.client.undo import plan
+from shardkv.wire.util.text import format_time
 from tests.client.undo.undoing import begin_with_equal_clocks, now, one_group, outcomes, retaining, stored
 from tests.server.feature_levels import supporting
 from tests.server.retained_changes import passed_time, retain
@@ -114,6 +116,21 @@ async def test_the_time_that_history_shows_for_a_transaction_is_the_one_that_und
         ({"since": before, "until": first}, {"deleted": "z", "written_later": "a"}),
     ]:
         assert outcomes(await clerk.undo("", **period, dry_run=True, partial=True)) == expected
+
+
+@three_groups
+async def test_a_period_that_ends_between_the_votes_of_a_transaction_names_its_time(world):
+    clerk, before = await begin_with_equal_clocks(world)
+    await clerk.atomic().put("a", "0").put("z", "0").commit()
+    slow = {process.address for process in world.of((await world.config()).lookup(b"z").gid)}
+    world.network.distance = lambda source, target: 0.02 if slow & {source, target} else 0
+    await clerk.atomic().put("a", "1").put("z", "1").commit()
+    *_, early = [change.time async for change in clerk.history("a", since=before)]
+    *_, late = [change.time async for change in clerk.history("", since=before)]
+    (warning,) = (await clerk.undo("", since=early, until=early)).warnings
+    assert format_time(to_wall_ms(late)) in warning and await stored(clerk) == {"a": "1", "z": "1"}
+    assert not (await clerk.undo("", since=early, until=late)).warnings
+    assert await stored(clerk) == {"a": "0", "z": "0"}
 
 
 @mock.patch.object(plan, "PAGE_KEYS", 1)
