@@ -17,7 +17,9 @@ entries writes each page once, and the result does not depend on how the entries
 from __future__ import annotations
 
 import struct
+from array import array
 from hashlib import blake2b
+from itertools import count
 
 from shardkv.state import layout
 from shardkv.storage.engine import WriteBatch
@@ -29,6 +31,7 @@ HASH_BYTES = 8
 PAGE_BYTES = PAGE_TOUCHES * HASH_BYTES
 HEAD = struct.Struct(">QQQ")  # The fields are the gid, the number at the last restart, and the touches since.
 POSITION = struct.Struct(">QQ")  # The fields are the gid and the number of the next touch.
+SEARCHED_TOUCHES = 256  # A lookup searches up to this many recent hashes, and otherwise uses an index.
 
 
 def _hash_of(key: bytes) -> bytes:
@@ -48,6 +51,9 @@ class TouchRing:
         # The hashes of all pages that the ring has now, from the oldest one on.
         slots = [layout.touch_key(page % PAGES) for page in self._pages()]
         self._hashes = bytearray().join(filter(None, batch.get_many(slots) if slots else ()))
+        # The number of each hash's last touch, among the first `_indexed_count`. Only `_index` updates these.
+        self._last_touches: dict[int, int] = {}
+        self._indexed_count = 0
 
     @property
     def position(self) -> bytes | None:
@@ -59,11 +65,13 @@ class TouchRing:
         """Whether it is certain that the key has not been touched since the ring had this position."""
         self._hash_keys()
         gid, number = POSITION.unpack(position)
-        offset = (number - self._first - self._pages().start * PAGE_TOUCHES) * HASH_BYTES
-        if not self._first or gid != self._gid or not 0 <= offset <= len(self._hashes):
+        since = number - self._first
+        if not self._first or gid != self._gid or not self._oldest() <= since <= self._count:
             return False
-        # A match across two hashes is as rare and as harmless as a collision.
-        return self._hashes.find(_hash_of(key), offset) < 0
+        (wanted,) = array("Q", _hash_of(key))
+        if self._count - since <= SEARCHED_TOUCHES:
+            return wanted not in self._hashes_since(since)
+        return self._index().get(wanted, -1) < since
 
     def restart(self, gid: int, token: int) -> None:
         """Invalidate all earlier positions. `token` is the group's bound for fencing tokens.
@@ -72,8 +80,9 @@ class TouchRing:
         """
         self.store()
         self._gid, self._first = gid, max(self._first + self._count + 1, token)
-        self._count = self._stored_count = 0
+        self._count = self._stored_count = self._indexed_count = 0
         self._hashes.clear()
+        self._last_touches.clear()
         self._store_head()
 
     def store(self) -> None:  # Hot path: runs per batch.
@@ -100,6 +109,24 @@ class TouchRing:
             self._count += len(self.keys)
             del self._hashes[: (self._pages().start - oldest) * PAGE_BYTES]
         self.keys.clear()
+
+    def _index(self) -> dict[int, int]:
+        """Add the new touches to the index. It is rebuilt before it grows to twice the size of the ring."""
+        if self._indexed_count < self._count:
+            start = max(self._indexed_count, self._oldest())
+            if len(self._last_touches) + self._count - start >= 2 * PAGES * PAGE_TOUCHES:
+                self._last_touches.clear()
+                start = self._oldest()
+            self._last_touches.update(zip(self._hashes_since(start), count(start)))
+            self._indexed_count = self._count
+        return self._last_touches
+
+    def _hashes_since(self, start: int) -> array[int]:
+        return array("Q", self._hashes[(start - self._oldest()) * HASH_BYTES :])
+
+    def _oldest(self) -> int:
+        """The number of the oldest touch in the ring, which counts from its last restart."""
+        return self._pages().start * PAGE_TOUCHES
 
     def _pages(self) -> range:
         """The numbers of the pages in the ring, which count from its last restart. The last may be partial."""

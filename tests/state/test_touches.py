@@ -172,3 +172,23 @@ def test_replicas_agree_on_all_positions_however_they_batch_and_restart() -> Non
                 holds = at >= oldest and key not in deleted[at:]
                 assert ring.is_untouched(key, position) == restarted.is_untouched(key, position) == holds
     assert len(list(groups.machine(1).engine.scan(b"r", b"s"))) == 1 + 3
+
+
+@pytest.mark.usefixtures("small_ring")
+@pytest.mark.parametrize("searched", [0, 3, 100])
+def test_the_index_agrees_with_the_search_and_stays_small(searched, monkeypatch) -> None:
+    monkeypatch.setattr(touches, "SEARCHED_TOUCHES", searched)
+    ring, rng = Groups(14).machine(1).touches, Random(searched)
+    for _ in range(3):
+        ring.restart(1, 0)
+        positions, touched = [ring.position], []
+        for _ in range(40):
+            for _ in range(rng.choice([1, 1, 2, 5, 14])):
+                touched.append(b"%d" % rng.randrange(60))
+                ring.keys.append(touched[-1])
+                positions.append(ring.position)
+            oldest = max(0, (len(touched) + 3) // 4 - 3) * 4
+            for at in range(max(0, oldest - 1), len(positions)):
+                for key in {b"1", *touched[-14:]}:
+                    assert ring.is_untouched(key, positions[at]) == (at >= oldest and key not in touched[at:])
+            assert len(ring._last_touches) < 2 * 12
