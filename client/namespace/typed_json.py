@@ -53,7 +53,8 @@ class TypedJson(Generic[V]):
     - Adding a job of the type, in a task or thread that holds such a job and has read its payload.
 
     To keep unknown fields, give the model `extra="allow"`. To discard one, remove it in a `before` validator.
-    A dataclass cannot keep them, not even inside such a model.
+    A dataclass cannot keep them, not even inside such a model. If a model has its own `__init__`, any key
+    that a validator drops counts as unknown too, so use `model_post_init` instead.
 
     A write raises TypeError for a value of another type, and ValueError for one that is invalid or would not
     read back equal in every field, whatever its `==` says. It then sends nothing. These values need a setting
@@ -153,9 +154,9 @@ class TypedJson(Generic[V]):
         ignored = self._ignored_keys(data, kept)
         if ignored is None:
             return min(missing)
-        stored_keys, kept_keys = _missing_keys(stored, None), _missing_keys(kept, None)
+        kept_keys = _missing_keys(kept, None)
         if schema.keeps_extra_fields:  # It reports those too, but they are written back.
-            ignored &= (stored_keys - kept_keys).keys()
+            ignored &= (_missing_keys(stored, None) - kept_keys).keys()
         if schema.has_own_init:
             ignored |= missing - schema.aliases
         # A validator may have changed the spelling of an unknown key.
