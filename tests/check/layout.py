@@ -228,6 +228,7 @@ MAY_SLEEP = (
     "shardkv/admin/",
     "bench/",
     "client/_sync/transactions.py",
+    "client/_sync/undo.py",
     "shardkv/celery/",
     "shardkv/cli/",
     "shardkv/benchmark/",
