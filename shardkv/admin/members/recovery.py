@@ -146,13 +146,14 @@ def _check(
             f"{data / REINSTATED}, and repeat the command"
         )
     log = _read_log(survivor, directory)
-    if (log.dropped_entries or log.unverifiable) and not force:
-        loss = f"the last {plural(log.dropped_entries, 'entry', 'entries')} of the log, including intact ones"
-        if not log.dropped_entries:
-            loss = f"all of {', '.join(log.unverifiable)}, whose entries cannot be verified"
+    losses = [f"all of {name}, whose entries cannot be verified" for name in log.unverifiable]
+    if log.dropped_entries:
+        entries = plural(log.dropped_entries, "entry", "entries")
+        losses.append(f"the last {entries} of the readable log, including intact ones")
+    if losses and not force:
         raise Failed(
-            f"{data}: {log.corruption}. A recovery would lose {loss}. Choose another replica, or restore a "
-            "backup. Otherwise copy the directory, and add --force"
+            f"{data}: {log.corruption}. A recovery would drop {', and '.join(losses)}. That can lose writes. "
+            "Choose another replica, or restore a backup. Otherwise copy the directory, and add --force"
         )
     membership = log.membership
     # A member that runs may have newer writes, and a group whose majority is running needs no recovery.
