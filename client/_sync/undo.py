@@ -97,14 +97,15 @@ class Undo(Transactions):
                 plan.clear()
                 pager = UndoPager(span, since, until, allows_gaps=True)
                 self._read_history(plan, pager, seconds)
-            for _ in plan.finish(pager.period_ms(), has_all_transactions=pager.is_detailed and gap is None):
+            has_all_transactions = pager.is_detailed and gap is None
+            for _ in plan.finish(pager.period_ms(), has_all_transactions):
                 time.sleep(0)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, pager.is_detailed, is_strict)
 
             result: UndoResult[bytes] = UndoResult(pager.end_of_period(), gap)
             if not pager.is_detailed:
                 result.warnings.append(NO_DETAILS_WARNING)
-            if commit_ms := plan.late_commit_ms(pager.period_ms()[-1]):
+            if has_all_transactions and (commit_ms := plan.late_commit_ms(pager.period_ms()[-1])):
                 result.warnings.append(late_commit_warning(commit_ms))
             if clock_fault := pager.clock_fault():
                 if is_strict:

@@ -64,9 +64,7 @@ _ADD_TRANSACTION = """
     INSERT INTO transactions VALUES (?, ?, ?, ?, NULL, NULL) ON CONFLICT (id) DO UPDATE SET
         wall_ms = max(wall_ms, excluded.wall_ms), is_outside = is_outside AND excluded.is_outside,
         first_vote_ms = min(coalesce(first_vote_ms, wall_ms), excluded.wall_ms)"""
-_SELECT_LATE_COMMIT = """
-    SELECT max(wall_ms) FROM transactions
-    WHERE first_vote_ms <= :end AND wall_ms > :end AND id IN (SELECT transaction_id FROM changes)"""
+_SELECT_LATE_COMMIT = "SELECT max(wall_ms) FROM transactions WHERE first_vote_ms <= :end AND wall_ms > :end"
 # The listing begins with the period. So a transaction that it does not announce has voted before that.
 _SELECT_CHANGES = f"""
     SELECT rowid, key, CASE WHEN ? AND transaction_id

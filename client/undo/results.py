@@ -51,7 +51,7 @@ class UndoResult(Generic[KeyT]):
     keys: dict[str, list[KeyT]] = field(default_factory=lambda: {each.value: [] for each in UndoOutcome})
     """The first 1,000 keys for each `UndoOutcome`. The callback `on_key` gets all keys."""
     warnings: list[str] = field(default_factory=list)
-    """These say why a transaction may be reverted only in part: with `partial`, or below feature level 14."""
+    """These say why a transaction may be reverted only in part, or was still committing at the period's end."""
 
 
 def count_key(result: UndoResult[bytes], key: bytes, outcome: UndoOutcome) -> None:
