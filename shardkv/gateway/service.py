@@ -105,14 +105,8 @@ class KVService(pb_grpc.KVServicer):
         return pb.CountReply(count=count, more=not finished, next=cursor)
 
     async def Scan(self, request: pb.ScanRequest, context: Any) -> pb.ScanReply:
-        # While this group has no versions, another one may run a release that cannot read entries.
-        has_versions = not self._dispatcher.has_replica or self._dispatcher.server.machine.has_versions
-        has_entries = has_versions and not request.keys_only
-        flags = 0
-        if request.keys_only:
-            flags = frames.KEYS_ONLY
-        elif has_entries:
-            flags = frames.ENTRIES
+        has_entries = not request.keys_only
+        flags = frames.ENTRIES if has_entries else frames.KEYS_ONLY
         # The operation's key is the bound at which the scan begins, and its argument has the other bound.
         if request.reverse:
             argument = frames.pack_range(request.start, request.limit, flags)

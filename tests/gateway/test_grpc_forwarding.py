@@ -279,3 +279,14 @@ def test_a_write_without_an_identity_survives_the_death_of_the_leader(is_applied
         assert sorted(reply.value for reply in await asyncio.gather(*calls)) == list(range(1, 10))
 
     scenario()
+
+
+@in_world(controllers=1)
+async def test_a_replica_that_has_applied_nothing_yet_returns_the_versions_of_a_scan(world: World) -> None:
+    clerk = world.clerk()
+    await clerk.put(HERE, "1")
+    addresses = await world.start_group(3)
+    world.network.partition(*([address] for address in addresses))
+    server = servers(world, 3)[0]
+    (item,) = (await service_at(world, server).Scan(pb.ScanRequest(end=b"\x02"), Context())).items
+    assert not server.machine.has_versions and item.version == (await clerk.get_entry(HERE)).version
