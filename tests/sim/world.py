@@ -207,8 +207,12 @@ class World(Inspection):
         process.server = server
         node = server.replica.node
         transport = process.transport
-        has_entrance = self.entrance is not None and process.gid != CONTROLLER
-        handle = partial(self.entrance.handle, server) if has_entrance else server.handle
+        handle = server.handle
+        if self.entrance is not None:
+            is_controller = process.gid == CONTROLLER
+            handle = partial(
+                self.entrance.handle_at_controller if is_controller else self.entrance.handle, server
+            )
         self.network.listen(
             host,
             partial(server.host.login_gate.handle, handle) if self.settings.logins else handle,

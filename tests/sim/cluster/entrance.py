@@ -7,6 +7,7 @@ These are the steps of `wire/rpc/server_stream.py`. In a world without an entran
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 from shardkv.access.authorizer import AccessControl
 from shardkv.access.callers import authenticate_token
@@ -35,6 +36,15 @@ class Entrance:
                 reply
             )  # The batch replies even after the simulation has ended the call.
         OWNER.set(owner)
+        return await server.handle(method, payload)
+
+    async def handle_at_controller(self, server: Any, method: str, payload: bytes) -> bytes:
+        """Only the empty write with which a proxy checks a user's permission meets the authorizer here."""
+        address = CONNECTION.get()
+        if method == "kv.write" and address in self.logins:
+            caller = authenticate_token(self.access.accounts, address, self.logins[address])
+            if (rejection := self.access.rejection(caller, method, payload)) is not None:
+                return rejection
         return await server.handle(method, payload)
 
     def _admit(self, caller: Caller, method: str, payload: bytes) -> bytes:

@@ -92,8 +92,8 @@ class Hold:
 
 
 def _kinds_in(message: CallMessage) -> set[int]:
-    """The kinds of operation in a clerk's write request. Any other message has none."""
-    if message.method != "kv.write" or message.is_reply:
+    """The kinds of operation in a clerk's write request. A proxy's check of a permission has none."""
+    if message.method != "kv.write" or message.is_reply or not message.request:
         return set()
     return {kind for section in frames.unpack_sections(message.request) for kind in section.kinds}
 

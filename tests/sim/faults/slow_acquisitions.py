@@ -24,7 +24,7 @@ def slow_acquisitions(
     def hold_back(message: CallMessage) -> bool:
         if not message.is_reply or message.method != "kv.write" or rng.random() >= RATE:
             return False
-        sections = frames.unpack_sections(message.request)
+        sections = frames.unpack_sections(message.request) if message.request else ()
         if not any(any(map(is_acquisition, section.kinds, section.values)) for section in sections):
             return False
         counts["slow acquisitions"] += 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 from typing import NamedTuple
 
 from shardkv.access.authorizer import AccessControl
@@ -23,6 +24,7 @@ class User(NamedTuple):
     name: str
     prefixes: tuple[bytes, ...] = (b"",)
     may_write: bool = True
+    read_only_since: float = -inf  # The world's time at which it has lost the permission to write.
 
     @property
     def login(self) -> Login | None:

@@ -8,9 +8,11 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from math import inf
 
+from shardkv.proxy import logins
+from shardkv.resp import dispatch
 from shardkv.resp.mixed_batch import MIN_UNITS
 from tests.resp.raw_client import encode_commands
-from tests.sim.shared import redis_commands
+from tests.sim.shared import model, redis_commands
 from tests.sim.shared.access import User
 from tests.sim.shared.checker import WrongReply
 from tests.sim.shared.door import ROUND_SECONDS, Door, Run, each_key, exactly
@@ -33,6 +35,7 @@ from tests.sim.shared.redis_commands import (
 
 Words = Sequence[object]
 
+GRACE_SECONDS = logins.OPTIONS.cache_seconds + logins.OPTIONS.recheck_seconds
 LOST = "-UNKNOWN the reply was lost"
 CONFLICT = "*-1"  # The reply of an EXEC whose watched keys have changed.
 NOT_A_COUNTER = (
@@ -148,6 +151,23 @@ class RedisDoor(Door):
         while outcome_of(*await self.send([words])) is not DONE:
             await asyncio.sleep(ROUND_SECONDS)
 
+    def end(self, call: Call, outcome: Outcome = DONE) -> None:
+        """redis.md: "A write that changes nothing can still succeed for a second" after the permission's loss.
+
+        The model must then explain all other replies without the writes of this call.
+        """
+        if outcome is DONE and call.began <= self.user.read_only_since + GRACE_SECONDS:
+            call.operations = [each for each in call.operations if each.kind in model.READS]
+        super().end(call, outcome)
+
+    def _end_commands(self, call: Call, commands: Sequence[Command], reply: object) -> None:
+        """redis.md: a read-only user is denied "every write command", "even if it would change nothing"."""
+        outcome = outcome_of(reply)
+        has_write = any(command.words[0].encode() in dispatch.WRITES for command in commands)
+        if outcome is DENIED and has_write and not (self.user.may_write or call.is_write):
+            outcome = NO_EFFECT
+        self.end(call, outcome)
+
     def must_follow(self, call: Call, orphaned_at: float) -> bool:
         """A connection's calls end in the order of its commands, so even those of one pipeline must follow."""
         return call.is_write or call.name == "MULTI"
@@ -213,7 +233,7 @@ class RedisDoor(Door):
                 command.operations[0].result, reply = IMPOSSIBLE, None
             elif outcome_of(reply) is DONE:
                 command.record(reply, call)
-            self.end(call, outcome_of(reply))
+            self._end_commands(call, [command], reply)
         return calls
 
     async def list_keys(self) -> None:
@@ -293,7 +313,7 @@ class RedisDoor(Door):
             assert reply is not None, f"{self.name}: EXEC has reported a conflict, but no key is watched"
             for command, own_reply in zip(commands, reply, strict=True):
                 command.record(own_reply, call)
-        self.end(call, outcome_of(reply))
+        self._end_commands(call, commands, reply)
 
     async def multi(self) -> None:
         await self._run_transaction(self._draw_transaction(self.draws.keys(3)))

@@ -38,7 +38,7 @@ class Tenant(Door):
         if len(self._families()) > 2:
             self._lose(self.rng.choice(self._families()))
         elif self.user.may_write and self.rng.random() < 0.3:
-            self._change(may_write=False)
+            self._change(may_write=False, read_only_since=world_time())
 
     def _lose(self, family: bytes) -> None:
         self._change(prefixes=tuple(prefix for prefix in self.user.prefixes if prefix != family))
