@@ -100,6 +100,7 @@ CI = {
     "all-faults": Scope(
         groups=2, changes=1, tails=True, silent=1, repairs=1, delays=1, abandons=1, elections=1
     ),
+    "recovered-round-trip": Scope(script="move 1 2,move 1 3,move 1 1", changes=3),
     # A group loses all disks.
     "lost-groups": Scope(operations="move,leave", kinds="lose"),
     "broken-chain": Scope(script="move 1 2,move 1 3,move 1 1", changes=3, kinds="lose", repairs=2),

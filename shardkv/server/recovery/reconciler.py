@@ -318,7 +318,8 @@ class Reconciler:
         current = {status.gid: status for status in replies if status is not None}
         unproven_leaders = {status.gid for status in changing} - current.keys()
         self._found.silent_groups = sorted((others - leaders.keys()) | unproven_leaders)
-        return ForeignCopies((unchanging | current).values(), self._found.leaders.values(), config)
+        shown = (unchanging | current).values()
+        return ForeignCopies(shown, self._found.leaders.values(), config, projection.incoming)
 
     async def _current_status(self, leader: ReplicaStatus) -> ReplicaStatus | None:
         """A status with all entries that the leader's group had committed before this call, or None.
