@@ -34,7 +34,7 @@ The source of a migration, about its target:
   to the newest copy that is left, or to an empty shard. A lagging replica of the source may still show the
   deleted copy, so the target does not rely on such a replica when it deletes a copy of its own. Nor
   does it rely on a source that may still act on this reply, so it first announces its recovery there.
-  A frozen copy at an earlier owner does not count either, because its own target may make it delete that.
+  Nor does it count a copy that an earlier owner has frozen for a third group, which may release it.
   A skipped migration leaves a copy without data. That is recorded, so that a source which is recovered later
   keeps its own.
 - "It has abandoned this attempt, or given up." The target deletes its partial copy once it knows of a complete

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cache
 from typing import NamedTuple
 
 from shardkv.server.recovery.gate import MigrationId
 from shardkv.shardctrler.locating.whereabouts import STATES_WITH_DATA
 from shardkv.shardctrler.recovery.rebuild import PendingMigration
-from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.shardctrler.shard_map import Config, Gid, ShardId
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.projection import Projection
 from shardkv.wire.kv.key_ranges import KeyRanges
@@ -20,7 +21,6 @@ class _Copy(NamedTuple):
     # A later epoch is newer. Within an epoch, the target's copy (True) is newer than the source's.
     recency: tuple[int, bool]
     is_served: bool
-    is_frozen: bool
 
 
 def _is_as_in_map(row: ShardStatus, status: ReplicaStatus, config: Config) -> bool:
@@ -37,6 +37,33 @@ def without_changing_shards(status: ReplicaStatus, config: Config) -> ReplicaSta
     return status | ReplicaStatus(shards=rows)
 
 
+def without_doomed_copies(
+    statuses: Iterable[ReplicaStatus], arrivals: Sequence[PendingMigration]
+) -> list[ReplicaStatus]:
+    """Omit the copies that are frozen for a third group, if their keys return to the recovered group later.
+
+    Such a copy is deleted once its target reports that it has served the keys. But that target may have passed
+    them on to the recovered group before the recovery, and no newer copy is then left.
+    """
+    frozen_for_us = {arrival.id for arrival in arrivals}
+
+    @cache  # Thousands of migrations may share an epoch.
+    def returning_after(epoch: int) -> tuple[set[ShardId], KeyRanges]:
+        moves = [arrival.move for arrival in arrivals if arrival.epoch > epoch]
+        return {move.shard for move in moves}, KeyRanges.of((move.start, move.end) for move in moves)
+
+    def is_doomed(id: ShardId, row: ShardStatus) -> bool:
+        if row.state != State.FROZEN.name or (id, row.epoch) in frozen_for_us:
+            return False
+        shards, keys = returning_after(row.epoch)
+        return id in shards if row.span is None else keys.overlaps(*row.span)
+
+    return [
+        status | ReplicaStatus(shards={id: row for id, row in status.shards.items() if not is_doomed(id, row)})
+        for status in statuses
+    ]
+
+
 def _copies_in(statuses: Iterable[ReplicaStatus], config: Config) -> Iterator[_Copy]:
     for status in statuses:
         for id, row in status.shards.items():
@@ -45,23 +72,7 @@ def _copies_in(statuses: Iterable[ReplicaStatus], config: Config) -> Iterator[_C
             if span is None and in_map is not None and is_as_in_map:  # A status may omit the boundaries.
                 span = in_map.start, in_map.end
             if span is not None and row.state in STATES_WITH_DATA and not row.has_skipped_keys:
-                yield _Copy(span, (row.epoch, not row.peer), row.is_served, row.state == State.FROZEN.name)
-
-
-def _lasting(copies: Iterable[_Copy], arrivals: Sequence[PendingMigration]) -> Iterator[_Copy]:
-    """Omit the frozen copies whose keys return to the recovered group in a later migration.
-
-    Such a copy is deleted once its target reports that it has served the keys. But that target may have passed
-    them on to this group before the recovery, and no newer copy is then left.
-    """
-    returning_after: dict[int, KeyRanges] = {}
-    for copy in copies:
-        epoch, _ = copy.recency
-        if copy.is_frozen and epoch not in returning_after:
-            later = (each.move for each in arrivals if each.epoch > epoch)
-            returning_after[epoch] = KeyRanges.of((move.start, move.end) for move in later)
-        if not (copy.is_frozen and returning_after[epoch].overlaps(*copy.span)):
-            yield copy
+                yield _Copy(span, (row.epoch, not row.peer), row.is_served)
 
 
 class ForeignCopies:
@@ -73,21 +84,14 @@ class ForeignCopies:
     """
 
     def __init__(
-        self,
-        statuses: Collection[ReplicaStatus],
-        leaders: Iterable[ReplicaStatus],
-        config: Config,
-        arrivals: Sequence[PendingMigration] = (),
+        self, statuses: Collection[ReplicaStatus], leaders: Iterable[ReplicaStatus], config: Config
     ) -> None:
-        """`statuses` show only such copies. `leaders` show what the groups serve, and may be older.
-
-        `arrivals` are the migrations to the recovered group that it has yet to complete.
-        """
+        """`statuses` show only such copies. `leaders` show what the groups serve, and may be older."""
         # A copy from a change after `config` must wait for the next round. The group would skip its own
         # migration and serve an empty shard, because it has not learned that the keys leave again.
         reliable = _copies_in((each for each in statuses if not each.may_be_outdated), config)
-        self._copies = [copy for copy in _lasting(reliable, arrivals) if copy.recency <= (config.num, True)]
-        self.spans = [copy.span for copy in _lasting(_copies_in(statuses, config), arrivals)]
+        self._copies = [copy for copy in reliable if copy.recency <= (config.num, True)]
+        self.spans = [copy.span for copy in _copies_in(statuses, config)]
         rows = (item for status in statuses for item in status.shards.items())
         # A server with very long keys reports only the ids of its migrating shards.
         self.unbounded = {id for id, row in rows if row.state in STATES_WITH_DATA and row.span is None}

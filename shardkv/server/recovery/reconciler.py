@@ -34,6 +34,7 @@ from shardkv.server.recovery.doubts import (
     arrivals_before,
     differences_from_map,
     without_changing_shards,
+    without_doomed_copies,
 )
 from shardkv.server.recovery.gate import MigrationId, RecoveryGate
 from shardkv.server.recovery.peer_recoveries import PeerRecoveries
@@ -318,8 +319,8 @@ class Reconciler:
         current = {status.gid: status for status in replies if status is not None}
         unproven_leaders = {status.gid for status in changing} - current.keys()
         self._found.silent_groups = sorted((others - leaders.keys()) | unproven_leaders)
-        shown = (unchanging | current).values()
-        return ForeignCopies(shown, self._found.leaders.values(), config, projection.incoming)
+        lasting = without_doomed_copies((unchanging | current).values(), projection.incoming)
+        return ForeignCopies(lasting, self._found.leaders.values(), config)
 
     async def _current_status(self, leader: ReplicaStatus) -> ReplicaStatus | None:
         """A status with all entries that the leader's group had committed before this call, or None.

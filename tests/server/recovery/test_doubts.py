@@ -4,7 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.server.recovery.doubts import ForeignCopies, differences_from_map, without_changing_shards
+from shardkv.server.recovery.doubts import (
+    ForeignCopies,
+    differences_from_map,
+    without_changing_shards,
+    without_doomed_copies,
+)
 from shardkv.state.ownership import State
 from shardkv.wire.status import ReplicaStatus, ShardStatus
 
@@ -49,3 +54,28 @@ def test_any_replica_proves_only_the_shards_that_the_latest_map_leaves_alone(con
     }
     status = ReplicaStatus(shards=rows, config_num=config_num)
     assert without_changing_shards(status, SimpleNamespace(num=3)).shards.keys() == kept
+
+
+@pytest.mark.parametrize("has_span", [True, False])
+@pytest.mark.parametrize(
+    ("state", "arrivals", "counts"),
+    [
+        pytest.param("FROZEN", [(7, 5)], False, id="returns later"),
+        pytest.param("LENDING", [(7, 5)], True, id="not frozen"),
+        pytest.param("FROZEN", [(7, 3)], True, id="has arrived earlier"),
+        pytest.param("FROZEN", [(7, 4), (7, 6)], True, id="frozen for us"),
+        pytest.param("FROZEN", [(8, 5)], True, id="other keys return"),
+    ],
+)
+def test_a_copy_frozen_for_a_third_group_does_not_count_if_its_keys_return(
+    state, arrivals, counts, has_span
+):
+    bounds = {"start": b"a".hex(), "end": b"m".hex()} if has_span else {}
+    status = ReplicaStatus.parse({"shards": {"7": {"state": state, "epoch": 4, "peer": 3} | bounds}})
+    starts = {7: b"a", 8: b"m"}
+    incoming = [
+        SimpleNamespace(id=(id, epoch), epoch=epoch, move=SimpleNamespace(shard=id, start=starts[id], end=b"z"))
+        for id, epoch in arrivals
+    ]
+    (lasting,) = without_doomed_copies([status], incoming)
+    assert (7 in lasting.shards) == counts
