@@ -18,7 +18,7 @@ from random import Random
 
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.entry_times import TOLERANCE_MS
+from shardkv.backup.history.entry_times import WINDOW_MS
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, choose_restore_point
@@ -121,7 +121,7 @@ class ArchiveEnds:
             if rng.random() < 0.5:
                 tasks.create_task(self.delay_decisions(gid))
                 tasks.create_task(self.model.write(clerks[0], transaction_share=1.0))
-                await asyncio.sleep(TOLERANCE_MS / 1000 + rng.uniform(0, 1))
+                await asyncio.sleep(WINDOW_MS / 1000 + rng.uniform(0, 1))
             if rng.random() < 0.5:
                 tasks.create_task(self.change_map())
             for clerk in clerks:

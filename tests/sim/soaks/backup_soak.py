@@ -22,6 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.history.entry_times import TOLERANCE_MS
@@ -32,10 +33,13 @@ from shardkv.backup.restoring.restore_point import LATEST, TargetTime, choose_re
 from shardkv.backup.retention import catalog
 from shardkv.raft.errors import RaftError
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
+from shardkv.server.cluster_time import service as cluster_time
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
+from tests.server.feature_levels import supporting
 from tests.sim import loop
 from tests.sim.backups.archive_ends import ArchiveEnds, restore_pairs
 from tests.sim.backups.archiver import (
@@ -73,12 +77,22 @@ def has_fast_aging(seed: int) -> bool:
     return seed % 5 == 0
 
 
+def level_of(seed: int) -> int:
+    """A third of the seeds have no cluster time, like the archives of 0.17, so a restore must estimate it."""
+    return Feature.CLUSTER_TIME.level - 1 if seed // len(PROFILES) % 3 == 1 else LEVEL
+
+
 class SlowStore(InMemory):
     """Uploads take time, so that the cluster changes during a backup."""
 
     async def put(self, name: str, data: bytes) -> None:
         await asyncio.sleep(0.05)
         await super().put(name, data)
+
+
+def machine_of(address: str) -> str:
+    """The replicas of one machine have one host name in a real cluster, so that its clock votes only once."""
+    return address.partition("-")[2]
 
 
 class Machines(World):
@@ -139,6 +153,7 @@ class Scenario:
         skews_ms = {machine: rng.randint(-self.max_skew_ms, self.max_skew_ms) for machine in self.machines}
         has_short_logs = self.has_short_logs = self.has_drains and rng.random() < 0.3
         self.world = Machines(seed, skews_ms, compact_bytes=2000 if has_short_logs else Settings.compact_bytes)
+        self.may_refuse_steps = "clock step" in self.faults and level_of(seed) < Feature.CLUSTER_TIME.level
         self.may_have_gaps = has_short_logs  # If so, a restore may reject a time that is not offered.
         # Only this machine's clock is stepped, because nothing can correct the clocks of a majority.
         self.unreliable_machine = rng.choice(self.machines)
@@ -539,6 +554,9 @@ class Scenario:
             if may_fail and isinstance(error, BackupError):
                 self.counts["rejection of a time in a gap"] += 1
                 return point.time_ms
+            if self.may_refuse_steps and isinstance(error, BackupError) and "was set at about" in str(error):
+                self.counts["rejection of a time near a step of a clock"] += 1
+                return point.time_ms
             subject = f"{kind} ({seconds(point.time_ms)}, backup of {seconds(point.manifest.time_ms)})"
             raise AssertionError(f"{subject}: {error}") from error
         self.counts[kind] += 1
@@ -549,10 +567,11 @@ def run_seed(seed: int) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
 
     async def run() -> Counter[str]:
-        counts = await Scenario(seed).run()
+        with mock.patch.object(cluster_time, "machine_of", machine_of):
+            counts = await Scenario(seed).run()
         return counts + await ArchiveEnds(seed).run()
 
-    with loop.logging_disabled(), simulated_backups():
+    with loop.logging_disabled(), simulated_backups(), supporting(level_of(seed)):
         return loop.run(run(), seed=seed)
 
 

@@ -1,4 +1,4 @@
-"""One seed of `backup_soak.py` for each of its sets of faults."""
+"""One seed of `backup_soak.py` for each of its sets of faults, and two without the cluster time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.sim.soaks import backup_soak
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [0, 1, 2, 3, 4, 5])
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 4, 5, 7, 9])
 def test_restores_match_the_model(seed: int) -> None:
     counts = backup_soak.run_seed(seed)
     assert counts["restore of a backup"] and counts["restore of a given time"]
