@@ -179,6 +179,7 @@ def test_replicas_agree_on_all_positions_however_they_batch_and_restart() -> Non
 def test_the_index_agrees_with_the_search_and_stays_small(searched, monkeypatch) -> None:
     monkeypatch.setattr(touches, "SEARCHED_TOUCHES", searched)
     ring, rng = Groups(14).machine(1).touches, Random(searched)
+    sizes = []
     for _ in range(3):
         ring.restart(1, 0)
         positions, touched = [ring.position], []
@@ -191,4 +192,6 @@ def test_the_index_agrees_with_the_search_and_stays_small(searched, monkeypatch)
             for at in range(max(0, oldest - 1), len(positions)):
                 for key in {b"1", *touched[-14:]}:
                     assert ring.is_untouched(key, positions[at]) == (at >= oldest and key not in touched[at:])
-            assert len(ring._last_touches) < 2 * 12
+            sizes.append(len(ring._last_touches))
+    # An index that outgrows the ring is extended, and not rebuilt for each lookup. A search needs none.
+    assert max(sizes) in (range(1) if searched > 12 else range(13, 2 * 12))
