@@ -11,6 +11,7 @@ differences are correct:
 - If either group was below `Feature.VERSIONS` during the copy, keys may get a new, higher version, and the
   short TTLs of prepared writes may be rounded up.
 - A recovery or the loss of a group rewrites its history. So its migrations of that time are not compared.
+  One that neither group had begun is compared, but a recovered target raises its versions, as it cannot know.
 
 The check reads the engines' pairs directly and draws no random number, so it does not change a seed's course.
 """
@@ -164,9 +165,10 @@ class HandOvers:
         target = ShardState.read(machine, before.shard, before.start, before.end)
         elapsed_ms = 1000 * (world_time() - self._configured_at.get(migration.epoch, 0.0))
         has_versions = migration not in self._without_versions
+        keeps_versions = has_versions and migration.epoch > machine.recovered_through
         differences = [
             *_differences("the value", source.values, target.values),
-            *_version_differences(source, target, has_versions),
+            *_version_differences(source, target, keeps_versions),
             *_deadline_differences(source, target, ROUNDING_MS + MAX_CLOCK_RATE * elapsed_ms),
             *_session_differences(source, target, machine.clock.now_ms, machine.clock.ttl_ms),
             *_participant_differences(source, target, has_versions),
