@@ -67,9 +67,7 @@ def test_any_replica_proves_only_the_shards_that_the_latest_map_leaves_alone(con
         pytest.param("FROZEN", [(8, 5)], True, id="other keys return"),
     ],
 )
-def test_a_copy_frozen_for_a_third_group_does_not_count_if_its_keys_return(
-    state, arrivals, counts, has_span
-):
+def test_a_copy_frozen_for_a_third_group_does_not_count_if_its_keys_return(state, arrivals, counts, has_span):
     bounds = {"start": b"a".hex(), "end": b"m".hex()} if has_span else {}
     status = ReplicaStatus.parse({"shards": {"7": {"state": state, "epoch": 4, "peer": 3} | bounds}})
     starts = {7: b"a", 8: b"m"}
