@@ -333,6 +333,7 @@ class InSeveralGroups(ShardKVError, kind="InSeveralGroups"):
 class TwoPhaseCommit(Protocol):
     """The coordinator's state for a transaction (`commit/coordinator.py::CommitState`)."""
 
+    began_at: float
     is_open: bool
 
     def is_notified(self) -> bool: ...
