@@ -4,4 +4,4 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [http.yaml, redis.yaml]
 images:
-  - {name: shardkv, newName: registry.example/shardkv, newTag: 0.18.0}
+  - {name: shardkv, newName: registry.example/shardkv, newTag: 0.19.0}
