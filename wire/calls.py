@@ -180,7 +180,6 @@ class Reason(Enum):
     NOT_A_CONTROLLER = auto()  # A request for the controllers reached a group.
     DATA_IS_LOST = auto()  # An admin has declared the data of the caller's group lost.
     TOO_MANY_CONNECTIONS = auto()  # The user's quota of connections is used up.
-    BELOW_FLOOR = auto()  # A group of 0.17 is below feature level 13. Delete in 0.19.
     WRONG_LOGIN = auto()  # The user does not exist, or the token is wrong.
     USERS_NOT_LOADED = auto()  # The server has just started, and cannot check logins yet.
     USERS_IN_DOUBT = auto()  # The controller was recovered, and admits only operators until the map is rebuilt.
@@ -201,7 +200,6 @@ _REASONS = (
     (Code.BUSY, CHANGE_MUST_WAIT, Reason.CHANGE_MUST_WAIT),
     (Code.BAD_REQUEST, NOT_A_CONTROLLER, Reason.NOT_A_CONTROLLER),
     (Code.BAD_REQUEST, DATA_IS_LOST, Reason.DATA_IS_LOST),
-    (Code.BAD_REQUEST, "malformed request: the frame has version 7, but the group is", Reason.BELOW_FLOOR),
 )
 _USER_QUOTA = re.compile(r"user \S+ has used up its quota")
 # A rejected login has its phrase at the end of the text, because a failed handshake puts its context first.

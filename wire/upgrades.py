@@ -6,9 +6,8 @@ import re
 
 UPGRADE_FIRST = "upgrade all servers first"
 OLD_CLERK = "this client is older than the previous release: upgrade its package `shardkv`"
-RAISE_LEVEL = f"{UPGRADE_FIRST}, or run `shardkv admin raise-level` on 0.17"  # Delete in 0.19.
-NOT_YET_REASON = f"the group's feature level is too low for this operation: {RAISE_LEVEL}"
-NO_VERSIONS_REASON = f"versions of keys need feature level 6, and the group is at a lower level: {RAISE_LEVEL}"
+NOT_YET_REASON = f"the group's feature level is too low for this operation: {UPGRADE_FIRST}"
+NO_VERSIONS_REASON = f"versions of keys need feature level 6, which the group has not reached: {UPGRADE_FIRST}"
 
 # How released servers reject requests that they do not support. They send no code for it. The controllers'
 # replies are part of their replicated state, so even this version cannot reword them.

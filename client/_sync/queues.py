@@ -23,7 +23,7 @@ from shardkv.client._sync.transactions import Atomic, fetch_limits_for
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.core.deadlines import clean_up_timeout
 from shardkv.client.core.requests import Key, Ttl, check_key, check_seconds, quoted
-from shardkv.client.errors import BadRequest, ClerkClosed, OutcomeUnknown, TransactionConflict
+from shardkv.client.errors import ClerkClosed, OutcomeUnknown, TransactionConflict
 from shardkv.client.generics import ValueT
 from shardkv.client.namespace.codecs import BYTES, Codec
 from shardkv.client.namespace.translation import Translator, Writer, WriterView, writer_behind
@@ -52,10 +52,9 @@ from shardkv.client.queues.options import (
     check_wait,
     make_queue_options,
 )
-from shardkv.client.queues.store import Store
+from shardkv.client.queues.store import Store, version_of
 from shardkv.client.queues.worker import TakenJob, log_burial
 from shardkv.client.queues.workers import Workers
-from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 T = TypeVar("T")
 
@@ -374,9 +373,7 @@ class Queue(Generic[ValueT]):
             parsed = buried.parse(key)
             if parsed is None or parsed.part is not Part.PAYLOAD:
                 continue
-            if entry.version is None:  # A group of 0.17 may have no versions yet. Delete in 0.19.
-                raise BadRequest(NO_VERSIONS_REASON)
-            yield BuriedJob(key, entry.value, self._translator, entry.version)
+            yield BuriedJob(key, entry.value, self._translator, version_of(entry))
 
     def put_back(self, *jobs: BuriedJob[ValueT], timeout: float | None = None) -> int:
         """Move buried jobs to the back of the queue, with all their attempts, and return their number.

@@ -21,7 +21,7 @@ from shardkv.client.core.operations import (
     TransactionOperation,
 )
 from shardkv.client.core.requests import SCAN_PAGE_PAIRS, Request, in_windows
-from shardkv.client.entries import entries_by_key
+from shardkv.client.entries import Entry, entries_by_key
 from shardkv.client.errors import BadRequest
 from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.queues.keys import JobRange, Part
@@ -100,8 +100,8 @@ class StoreTransaction(AtomicBuilder):
         return reply
 
 
-def version_of(entry: WireEntry) -> int:
-    """Raises BadRequest if a group of 0.17 has no versions yet. Delete in 0.19."""
+def version_of(entry: WireEntry | Entry[bytes]) -> int:
+    """Raises BadRequest without a version, as in a scan of a group that has yet to rise to the floor."""
     if entry.version is None:
         raise BadRequest(f"a queue needs versions, but {NO_VERSIONS_REASON}")
     return entry.version

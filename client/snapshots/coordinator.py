@@ -40,14 +40,11 @@ from shardkv.wire.kv.snapshots import (
     SnapshotReply,
     SnapshotRequest,
 )
-from shardkv.wire.upgrades import NOT_YET_REASON
 
 REASONS = {
     Outcome.PREPARED: "a transaction over several groups holds keys in the range",
     Outcome.RELEASED: "its write barrier timed out, or its leader changed",
     Outcome.NOT_ADMITTED: "its leader changed, or other snapshots have used up the time for write barriers",
-    Outcome.UPGRADING: "it is enabling snapshots",
-    Outcome.NOT_YET: NOT_YET_REASON,
 }
 MIGRATING = "no group serves some of the keys at the moment"
 

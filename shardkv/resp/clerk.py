@@ -26,6 +26,7 @@ from shardkv.client.core.operations import (
 )
 from shardkv.client.core.requests import Request, check_key, check_value
 from shardkv.client.errors import (
+    BadRequest,
     DeadlineExceeded,
     OutcomeUnknown,
     ShardKVError,
@@ -57,7 +58,7 @@ from shardkv.resp.work import (
     reply_of_write,
     was_done,
 )
-from shardkv.wire.kv.entries import FOR_BOTH, FOR_WATCH, WireEntry, split_position, unpack_entry
+from shardkv.wire.kv.entries import FOR_WATCH, WireEntry, split_position, unpack_entry
 from shardkv.wire.kv.frames import DELETE, GET, PUT, TTL, Status
 from shardkv.wire.kv.transactions import (
     MAX_KEYS,
@@ -68,6 +69,7 @@ from shardkv.wire.kv.transactions import (
     without_ttl,
 )
 from shardkv.wire.kv.versions import conditions_of, expected_position
+from shardkv.wire.upgrades import NOT_YET_REASON
 from shardkv.wire.util.tasks import cancel
 
 T = TypeVar("T")
@@ -193,8 +195,8 @@ class ProxyClerk(LoginClerk):
     async def _try_atomically(
         self, works: Sequence[TransactionalWork], expected: Expected
     ) -> list[Reply] | None:
-        updates = [work for work in works if type(work) is ReadModifyWrite]
-        writes_by_work = [] if updates else [blind_writes(work) for work in works]
+        has_updates = any(type(work) is ReadModifyWrite for work in works)
+        writes_by_work = [] if has_updates else [blind_writes(work) for work in works]
         writes = [step for part in writes_by_work for step in part or ()]
         if writes and None not in writes_by_work:
             if not expected and all(type(work) is tuple and work[0] == DELETE for work in works):
@@ -202,7 +204,7 @@ class ProxyClerk(LoginClerk):
             with suppress(InSeveralGroups):
                 replies = await self.commit_blind(writes, expected)
                 return None if replies is None else join_replies(works, replies)
-        if not expected and all(work.may_share_transaction for work in updates):
+        if not expected:
             footprint = footprint_of(works)
             run_alone = partial(self.run_optimistically, works, (), footprint=footprint)
             return await self._queues.run(works, footprint, self._current_deadline(), run_alone)
@@ -353,20 +355,17 @@ class ProxyClerk(LoginClerk):
                     for ended in ends:
                         await ended.wait()
 
-    async def read_watched(self, keys: list[bytes]) -> dict[bytes, tuple[WireEntry | None, bytes | None]]:
-        """Read each key's entry with its version and stamp, and the position of its group's touches, if any."""
-        found: dict[bytes, tuple[WireEntry | None, bytes | None]] = {}
+    async def read_watched(self, keys: list[bytes]) -> dict[bytes, tuple[WireEntry | None, bytes]]:
+        """Read each key's entry with its version and stamp, and the position of its group's touches."""
+        found: dict[bytes, tuple[WireEntry | None, bytes]] = {}
 
         def on_result(key: bytes, status: int, reply: bytes) -> None:
             position, entry = split_position(reply)
+            if position is None:  # Without touches, EXEC could miss a change.
+                raise BadRequest(NOT_YET_REASON)
             found[key] = unpack_entry(entry) if status == Status.OK else None, position
 
         await self._read_each([(TTL, key, FOR_WATCH, READ_TRAFFIC, partial(on_result, key)) for key in keys])
-        # Servers of 0.17 do not know that request, and reply without a stamp. Delete in 0.19.
-        unstamped = [key for key, (entry, _) in found.items() if entry is not None and entry.stamp is None]
-        await self._read_each(
-            [(TTL, key, FOR_BOTH, READ_TRAFFIC, partial(on_result, key)) for key in unstamped]
-        )
         return found
 
     # ---- Blocked commits

@@ -454,8 +454,7 @@ class Connection(asyncio.Protocol):
         if not steps:
             self._start_task(next_work)
         elif len(steps) > 1 or steps[0][1] in clerk.contended:
-            watched = self._session.watched
-            self._run = Run(clerk, steps, watched.on_result if watched.states else None)
+            self._run = Run(clerk, steps)
         else:
             self._step, self._taken = steps[0], []
             self._set_deadline(self._groups_of(steps) if self._backlog.timeouts else NO_GROUPS)
@@ -474,14 +473,12 @@ class Connection(asyncio.Protocol):
         """
         steps: list[Step] = []
         commands, prefix = self._commands, self._session.prefix
-        watched, backlog, groups = self._session.watched, self._backlog, NO_GROUPS
+        backlog, groups = self._backlog, NO_GROUPS
         while commands and len(steps) < MAX_STEPS:
             try:
                 work = work_of(commands[0], prefix)
                 if type(work) is not tuple or (steps and work[3] != steps[0][3]):
                     return steps, work
-                if watched.states and watched.needs_transaction(work):
-                    break
                 clerk.check(work)
             except CommandError, ShardKVError:
                 break  # The session runs this command, and reports the error if there is one.
@@ -596,9 +593,6 @@ class Connection(asyncio.Protocol):
 
     def set_result(self, result: tuple[int, bytes], /) -> None:  # Hot path: runs per command.
         assert self._step is not None
-        watched = self._session.watched
-        if watched.states:
-            watched.on_result(self._step, *result)
         self._end_step(self._step, self._step[4](*result))
 
     def set_exception(self, exception: Exception, /) -> None:

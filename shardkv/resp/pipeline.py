@@ -14,7 +14,7 @@ A large batch takes a bulk lane of the clerk, so it does not delay the commands 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import takewhile
 
 from shardkv.client.core.operations import READ_TRAFFIC
@@ -41,12 +41,8 @@ Outcome = Reply | Exception
 class Run:
     """Consecutive reads, or consecutive writes, that have not been done yet."""
 
-    def __init__(
-        self, clerk: ProxyClerk, steps: list[Step], on_read: Callable[[Step, int, bytes], None] | None = None
-    ) -> None:
-        """`on_read` gets the status and the value of each read that becomes a reply."""
+    def __init__(self, clerk: ProxyClerk, steps: list[Step]) -> None:
         self._clerk = clerk
-        self._on_read = on_read
         self.steps = steps
         self._batch: list[Step] = []
         self._has_only_gets = False  # Whether a second pass can validate the batch.
@@ -145,10 +141,6 @@ class Run:
                 count = len(reads)
             else:
                 self._is_optimistic = False
-        if self._on_read is not None:
-            for step, read in zip(batch, reads[:count], strict=False):
-                if isinstance(read.result, tuple):
-                    self._on_read(step, *read.result)
         return [
             step[4](*read.result) if isinstance(read.result, tuple) else read.result
             for step, read in zip(batch, reads[:count], strict=False)

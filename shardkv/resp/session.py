@@ -170,7 +170,7 @@ class Session:
         clerk = self._require_clerk()
         await self.check_permission(clerk, [command])
         work = work or work_of(command, self.prefix)
-        return await clerk.do(self.watched.observed(work, self.prefix))
+        return await clerk.do(work)
 
     async def check_permission(self, clerk: ProxyClerk, commands: Iterable[Command]) -> None:
         """Raise PermissionDenied if one of the commands is a write, and the user may only read."""
@@ -345,11 +345,10 @@ class Session:
     async def _exec(self, arguments: list[bytes]) -> Reply:
         if self.queue is None:
             raise CommandError("ERR EXEC without MULTI")
-        expected = None if self.watched.has_seen_change else self.watched.expected
         try:
             clerk = self._require_clerk()
             await self.check_permission(clerk, self.queue.commands())
-            return await self.queue.execute(clerk, expected, self.version)
+            return await self.queue.execute(clerk, self.watched.expected, self.version)
         finally:
             self._end_transaction()
 

@@ -73,8 +73,6 @@ class TransactionContext(Protocol):
     async def replace_value(self, key: bytes, value: bytes) -> None:
         """Write a value, and leave the key's deadline unchanged."""
 
-    def written_keys(self) -> list[bytes]: ...
-
     def check_value_size(self, size: int) -> None:
         """Raises ValueTooLarge if the cluster does not store values of this size."""
 
@@ -91,8 +89,6 @@ class ReadModifyWrite:
     run: Callable[[TransactionContext], Awaitable[Reply]]
     reads_ttls: bool = False  # Whether it needs the keys' TTLs as well as their values.
     overwrites: Sequence[bytes] = ()  # The other keys that it may write.
-    # Whether it may run in one transaction with the commands of other connections (`key_queues.py`).
-    may_share_transaction: bool = True
     only_reads: Container[bytes] = ()  # Those of `keys` that it never writes. It joins no queue at these.
 
 

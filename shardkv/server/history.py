@@ -33,11 +33,9 @@ from shardkv.state.change_rows import previous_ttls_of, transaction_ids_of, valu
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.calls import Code, ok_reply, reject
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.kv.history import (
     LAST_ENTRY,
-    NOT_COVERED,
     Detail,
     HistoryPage,
     HistoryRequest,
@@ -119,7 +117,6 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest,
     else:  # The caller has already accounted for the keys that came from elsewhere.
         covered_from_ms = log.reader.covered_from_ms(request.span, now_ms)
     first_join = machine.ownership.joins[0]
-    has_details = machine.level >= Feature.COMPLETE_ROWS.level  # Level 13 has none. Delete in 0.19.
     page = HistoryPage(
         changes=changes,
         upto=upto,
@@ -130,7 +127,7 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest,
         now_ms=now_ms,
         ends_inside_entry=ends_inside_entry,
         transactions=transactions,
-        detailed_from_ms=log.state.detailed_from_ms if has_details else NOT_COVERED,
+        detailed_from_ms=log.state.detailed_from_ms,
     )
     wants_summary = request.after == LAST_ENTRY
     if wants_summary:

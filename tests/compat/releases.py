@@ -16,7 +16,7 @@ from tests.check.sources import ROOT
 from tests.harness import nursery
 
 # Only the last release is a supported peer. What earlier ones have stored is in `stored/`.
-LAST_RELEASE, LAST_COMMIT = "0.17", "7331058d"
+LAST_RELEASE, LAST_COMMIT = "0.18", "3197efc44"
 PATHS = ("wire", "raft", "shardctrler", "client", "shardkv", "README.md", "docs", "examples")
 
 

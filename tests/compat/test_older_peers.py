@@ -9,11 +9,10 @@ from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import FOR_BOTH, FOR_READ
 from shardkv.wire.kv.history import HistoryRequest
-from shardkv.wire.kv.watches import WATCHER_BYTES, Packer, Poll, WatchSegment, unpack_poll
+from shardkv.wire.kv.watches import Packer
 from tests.client.one_clerk import against_one_group
 
 UPGRADE = "upgrade all servers first"
-BELOW_LEVEL_13 = "malformed request: the frame has version 7, but the group is below feature level 13"
 
 
 def intercept(group, reply_to):
@@ -26,10 +25,10 @@ def intercept(group, reply_to):
     group.call = intercepted
 
 
-def reject_ordered_frames(group, text, is_rejecting=lambda: True):
+def reject_ordered_frames(group, text):
     def reply_to(method, payload):
         is_ordered = method == "kv.write" and frames.read_header(payload).version == frames.ORDERED_VERSION
-        return reject(Code.BAD_REQUEST, text) if is_ordered and is_rejecting() else None
+        return reject(Code.BAD_REQUEST, text) if is_ordered else None
 
     intercept(group, reply_to)
 
@@ -41,35 +40,15 @@ def incr_and_expire(clerk):
 # ---- Old servers
 
 
-@pytest.mark.parametrize(
-    ("text", "remedy"),
-    [
-        (BELOW_LEVEL_13, "shardkv admin raise-level"),
-        ("malformed request: the frame has version 7, but this server reads 2 to 6", UPGRADE),
-    ],
-    ids=["0.17 at a low level", "0.16"],
-)
-def test_a_rejected_frame_names_the_remedy_and_writes_nothing(text, remedy):
-    @against_one_group
-    async def scenario(group, clerk):
-        await clerk.put("k", "1")
-        reject_ordered_frames(group, text)
-        for error in await incr_and_expire(clerk):
-            assert isinstance(error, ShardKVError) and remedy in str(error), error
-            assert type(error).__name__ != "OutcomeUnknown"
-        entry = await clerk.get_entry("k")
-        assert (entry.value, entry.ttl) == (b"1", None)
-
-    scenario()
-
-
 @against_one_group
-async def test_a_leader_of_0_17_that_still_replays_its_log_fails_no_call(group, clerk):
+async def test_a_rejected_frame_names_the_remedy_and_writes_nothing(group, clerk):
     await clerk.put("k", "1")
-    now = asyncio.get_running_loop().time
-    replayed_at = now() + 0.5
-    reject_ordered_frames(group, BELOW_LEVEL_13, lambda: now() < replayed_at)
-    assert await incr_and_expire(clerk) == [2, True] and now() >= replayed_at
+    reject_ordered_frames(group, "malformed request: the frame has version 7, but this server reads 2 to 6")
+    for error in await incr_and_expire(clerk):
+        assert isinstance(error, ShardKVError) and UPGRADE in str(error), error
+        assert type(error).__name__ != "OutcomeUnknown"
+    entry = await clerk.get_entry("k")
+    assert (entry.value, entry.ttl) == (b"1", None)
 
 
 async def take_lock(clerk):
@@ -124,25 +103,15 @@ async def test_a_transaction_fails_if_it_cannot_validate_a_ttl(group, clerk):
 # ---- Old clerks
 
 
-def test_a_history_request_that_cannot_continue_a_page_names_the_remedy():
+@pytest.mark.parametrize("later_fields", [(), (5,)])
+def test_a_history_request_without_the_later_fields_names_the_remedy(later_fields):
     request = Packer()
-    request.numbers += (0, 1, 0, 0, 0)
+    request.numbers += (0, 1, 0, 0, 0, *later_fields)
     request.strings += (b"a", b"b")
     with pytest.raises(frames.MalformedFrame, match="upgrade its package"):
         HistoryRequest.unpack(request.packed())
-    request.numbers.append(5)  # A clerk of 0.17 sends this field, but not the next.
-    assert HistoryRequest.unpack(request.packed()).after_version == 5
 
 
 def test_a_frame_of_the_first_release_names_the_remedy():
     with pytest.raises(frames.MalformedFrame, match="upgrade its package"):
         frames.read_header(frames.MAGIC + bytes([frames.FIRST_VERSION - 1]) + bytes(64))
-
-
-def test_a_lock_waiter_of_0_17_is_an_ordinary_watcher():
-    segment, poll = WatchSegment(((b"a", b"b"),)), Packer()
-    poll.numbers += (3000, 1)
-    poll.strings.append(bytes(WATCHER_BYTES))
-    poll.segment(segment)
-    poll.numbers.append(250)  # It has waited for this many milliseconds.
-    assert unpack_poll(poll.packed()) == Poll(bytes(WATCHER_BYTES), 3000, [segment])

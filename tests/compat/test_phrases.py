@@ -104,12 +104,6 @@ RELEASED_REJECTIONS = [
     (Code.DENIED, calls.ASSERTION_REJECTED, Reason.ASSERTION_REJECTED, 0.0),
     (Code.BUSY, calls.NEW_LEADER, Reason.NEW_LEADER, 0.0),
     (Code.RETRY, calls.USERS_NOT_LOADED, Reason.USERS_NOT_LOADED, 0.0),
-    (
-        Code.BAD_REQUEST,
-        "malformed request: the frame has version 7, but the group is below feature level 13",
-        Reason.BELOW_FLOOR,
-        0.0,
-    ),
 ]
 
 

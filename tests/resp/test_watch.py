@@ -1,7 +1,6 @@
 """When EXEC commits after a WATCH, in a simulated cluster. `test_differential.py` compares that with Redis."""
 
 import asyncio
-from contextlib import nullcontext
 from itertools import cycle
 from unittest import mock
 
@@ -42,16 +41,18 @@ async def commits(client, other, script, queued):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("has_touches", [False, True])
-def test_exec_fails_after_a_change_that_the_connection_has_seen(has_touches):
-    @in_world(**SMALL)
-    async def scenario(world):
-        client, other = await two_clients(world)
-        for script, queued in zip(watch_cases.ABORTING, cycle(watch_cases.TRANSACTIONS)):
-            assert not await commits(client, other, script, queued), script
+@in_world(**SMALL)
+async def test_exec_fails_after_a_change_that_the_connection_has_seen(world):
+    client, other = await two_clients(world)
+    for script, queued in zip(watch_cases.ABORTING, cycle(watch_cases.TRANSACTIONS)):
+        assert not await commits(client, other, script, queued), script
 
-    with nullcontext() if has_touches else mock.patch.object(TouchRing, "restart"):
-        scenario()
+
+@mock.patch.object(TouchRing, "restart", mock.Mock())
+@in_world(**SMALL)
+async def test_watch_names_the_remedy_at_a_group_that_records_no_touches(world):
+    client = SimulatedProxy(world).connect()
+    assert "upgrade all servers first" in await client("WATCH", "a")
 
 
 @pytest.mark.costly

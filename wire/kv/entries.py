@@ -16,7 +16,7 @@ The flags say whether the stamp and the key's version (`versions.py`) are presen
 together.
 
 The *position* is that of the group's touches (`shardkv/state/touches.py`). A group that has none omits it with
-its tag. Servers of 0.17 take FOR_WATCH for FOR_READ.
+its tag.
 """
 
 from __future__ import annotations

@@ -56,11 +56,10 @@ class HistoryRequest(NamedTuple):
         numbers = unpacker.numbers(2 * join_count)
         joins = list(zip(numbers[::2], numbers[1::2], strict=True))
         start, end = unpacker.strings(2)
-        if unpacker.is_exhausted:  # Such a clerk would miss the rest of an entry that a page divides.
-            raise MalformedFrame(OLD_CLERK)
-        (after_version,) = unpacker.numbers(1)
-        # A clerk of 0.17 omits this field. Delete in 0.19.
-        detail = Detail.NONE if unpacker.is_exhausted else unpacker.numbers(1)[0]
+        try:
+            after_version, detail = unpacker.numbers(2)
+        except MalformedFrame:
+            raise MalformedFrame(OLD_CLERK) from None
         return cls((start, end), since_ms, config_num, joins, after, through, after_version, detail)
 
 
@@ -156,19 +155,18 @@ class HistoryPage(NamedTuple):
         changes = list(map(LoggedChange, *columns))
         ends_inside_entry = bool(unpacker.numbers(1)[0])
         (summary,) = unpacker.strings(1)
-        detailed_from_ms, transactions = NOT_COVERED, []
-        if not unpacker.is_exhausted:  # The page of a server of 0.17 ends here. Delete in 0.19.
-            detailed_from_ms, detailed_count, transaction_count = unpacker.numbers(3)
-            for _ in range(detailed_count):
-                at, transaction, kept_version, kept_bytes = unpacker.numbers(4)
-                if at >= count:
-                    raise MalformedFrame("a page of the history has details of a change that it lacks")
-                changes[at] = changes[at]._replace(
-                    transaction=transaction, kept_version=kept_version, kept_bytes=kept_bytes
-                )
-            for outside_key in unpacker.strings(transaction_count):
-                transaction, wall_ms, is_outside = unpacker.numbers(3)
-                transactions.append(LoggedTransaction(transaction, wall_ms, bool(is_outside), outside_key))
+        detailed_from_ms, detailed_count, transaction_count = unpacker.numbers(3)
+        for _ in range(detailed_count):
+            at, transaction, kept_version, kept_bytes = unpacker.numbers(4)
+            if at >= count:
+                raise MalformedFrame("a page of the history has details of a change that it lacks")
+            changes[at] = changes[at]._replace(
+                transaction=transaction, kept_version=kept_version, kept_bytes=kept_bytes
+            )
+        transactions = []
+        for outside_key in unpacker.strings(transaction_count):
+            transaction, wall_ms, is_outside = unpacker.numbers(3)
+            transactions.append(LoggedTransaction(transaction, wall_ms, bool(is_outside), outside_key))
         return cls(
             changes=changes,
             upto=upto,

@@ -51,8 +51,7 @@ class Outcome(IntEnum):
     RESTORING = 2  # A restore is writing a shard in the ranges.
     RELEASED = 3  # The barrier was released before its clerk asked for that.
     NOT_ADMITTED = 4  # The request needs a PROBE at this leader first, or came before its turn.
-    UPGRADING = 5  # A group of 0.17 is about to reach the feature level for snapshots. Delete in 0.19.
-    NOT_YET = 6  # A group of 0.17 cannot reach that level now. Delete in 0.19.
+    # The numbers 5 and 6 are retired.
     NOT_OWNER = 7  # After a CLOSE: another user has opened the snapshot.
 
 

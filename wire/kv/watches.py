@@ -225,7 +225,6 @@ def unpack_poll(data: bytes) -> Poll:
     if len(watcher) != WATCHER_BYTES:
         raise MalformedFrame(f"the name of a watcher must have {WATCHER_BYTES} bytes")
     requested = [unpacker.segment() for _ in range(segments)]
-    # A clerk of 0.17 may add a number, which is ignored. So a new field cannot be one yet. Delete in 0.19.
     wants_previous = unpacker.has_strings
     return Poll(watcher, wait_ms, requested, wants_previous)
 

@@ -64,7 +64,7 @@ from shardkv.wire.kv.frames import (
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import MAX_SHARD_BYTES
 from shardkv.wire.rpc.retries import describe_redirect
-from shardkv.wire.upgrades import NOT_YET_REASON, RAISE_LEVEL, with_upgrade_hint
+from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
 from shardkv.wire.util.text import format_mib
 
@@ -310,10 +310,6 @@ class ReplyHandler:
                 self.retry(
                     operations, describe_redirect(address, text), immediately=True, cause=WaitCause.NO_LEADER
                 )
-            case Code.BAD_REQUEST if rejection.reason is Reason.BELOW_FLOOR:
-                # A leader of 0.17 also says this until it has replayed its log, so it is not final.
-                # Delete in 0.19.
-                self.retry(operations, f"{address}: {text}: {RAISE_LEVEL}")
             case Code.BAD_REQUEST:
                 self._reject(
                     operations, BadRequest, f"{address} refused the request: {with_upgrade_hint(text)}"

@@ -23,7 +23,6 @@ from shardkv.process.revocation_records import directories_near, read_revocation
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.sealing import sealed_verifier
 from shardkv.wire.security.tls import Tls
@@ -140,13 +139,9 @@ async def restore_users(
             users_warning = await _add_accounts(session, saved, before["enabled"], encryption_login)
             after = await session.controller.users(CONTROLLER_TIMEOUT_SECONDS)
         except (AdminRefused, AccessDenied, ControllerUnavailable) as error:
-            # Controllers of 0.17 do not know the request, and reject it as one without an operation.
-            # Delete in 0.19.
-            is_unknown = isinstance(error, AdminRefused) and error.kind == RejectionCode.BAD_REQUEST
-            condition = "all controllers run 0.18 or later" if is_unknown else "that is solved"
             raise BackupError(
                 "the cluster stays closed, because users, quotas and access control were not restored: "
-                f"{error}. Once {condition}, repeat the restore"
+                f"{error}. Once that is solved, repeat the restore"
             ) from None
         disabled = sum("disabled" in user for user in after["users"])
         users_done = f"restored {plural(disabled, 'user')} and {plural(len(saved.quotas.encode()), 'quota')}"

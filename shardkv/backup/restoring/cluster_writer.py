@@ -42,10 +42,8 @@ from shardkv.storage.engine import TableWriter
 from shardkv.storage.sst import SstWriter
 from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import ReplicaCaller, Retries
-from shardkv.wire.upgrades import RAISE_LEVEL
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.polling import Polls
 from shardkv.wire.util.tasks import run_each
@@ -169,22 +167,6 @@ class RestoreRun:
             # Nothing was written yet, so reopen the locked shards.
             await self._end()
             raise BackupError(HAS_DATA) from None
-
-    async def check_levels(self) -> None:
-        """Raise BackupError if a group of 0.17 has locked a shard below the floor. Delete in 0.19.
-
-        A group without versions would accept the chunks, and take each header for a part of its value.
-        """
-
-        async def check(target: GroupClient) -> None:
-            if (level := (await target.list_locks()).level) < FLOOR:
-                raise BackupError(
-                    f"{target} is at feature level {level}, too low for a restore: {RAISE_LEVEL}. Then repeat "
-                    "the restore, or open the shards with `shardkv admin abort-restore`"
-                )
-
-        targets = dict.fromkeys(locked.target for locked in self.shards)
-        await run_each(targets, check, OPTIONS.max_steps_in_flight)
 
     async def _lock_below(self, end: bytes) -> None:
         """Lock all shards that begin below `end`, each at the group that serves it. An empty end is open.

@@ -467,7 +467,6 @@ class Restore:
         data_in, ttls_in = partial(self._pairs, ranges), partial(self._ttl_records, ranges)
         await lay_out(controller, dialer, data_in, ttls_in, warn, prepare_once)
         async with locked_cluster(controller, dialer, name) as run:
-            await run.check_levels()
             await prepare_once()
             await wait_for_freed_space(controller, dialer)
             run.max_fencing_token = self._max_fencing_token(await read_cluster_time(controller, dialer))

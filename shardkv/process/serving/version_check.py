@@ -28,7 +28,7 @@ from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.status import ReplicaStatus
 
-PREVIOUS_RELEASE = (0, 17)
+PREVIOUS_RELEASE = (0, 18)
 TIMEOUT_SECONDS = 1.0  # A member on a dead machine delays the start by this much.
 
 
@@ -66,7 +66,7 @@ async def _check_members(dialer: Dialer, gid: int, floor: int, addresses: list[s
     statuses = await asyncio.gather(*(_status_at(dialer, gid, address) for address in addresses))
     previous = ".".join(map(str, PREVIOUS_RELEASE))
     for address, status in zip(addresses, statuses, strict=True):
-        # The level alone misses controllers of 0.16. A source tree may report another version.
+        # A release need not add a level, and a source tree may report another version.
         if status is not None and (status.knows_level < floor or _release(status.version) < PREVIOUS_RELEASE):
             raise CannotStart(
                 f"the replica at {address} runs a version before {previous}, from which there is no rolling "

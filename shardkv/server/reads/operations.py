@@ -166,6 +166,8 @@ class ReadOperations:
             return Status.NOT_YET, b"", 0
         stored = machine.engine.get(layout.data_key(key))
         position = machine.touches.position if argument == FOR_WATCH else None
+        if argument == FOR_WATCH and position is None and self._is_below_floor():
+            return Status.NOT_YET, b"", 0
         head = b"" if position is None else POSITION_TAG + position
         if stored is None:
             return Status.NOT_FOUND, head, 0

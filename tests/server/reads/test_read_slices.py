@@ -13,7 +13,7 @@ from shardkv.server.reads.budget import REPLY_BYTES
 from shardkv.server.reads.operations import MAX_MULTI_GET_KEYS
 from shardkv.server.reads.reader import Reader
 from shardkv.storage.prefetch import TRIAL_KEYS, Prefetcher
-from shardkv.wire.kv.entries import FOR_TRANSACTION
+from shardkv.wire.kv.entries import FOR_TRANSACTION, FOR_WATCH
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import COMPARE, GET, IF_VERSION, PUT, RANGE, SLICE_PAIRS, TTL, Status, pack_range
 from shardkv.wire.kv.transactions import NO_LOG_POSITION, Body, pack, pack_as_expected, pack_comparison
@@ -197,4 +197,12 @@ async def test_a_read_of_an_entry_waits_only_while_a_group_rises_to_versions(lev
     replica = OneReplica(PAIRS[:1], level=level)
     reader = reader_of(replica, is_below_floor=lambda: is_below_floor)
     reply = await reader.read(read_frame(read_section(TTL, KEYS[:1], FOR_TRANSACTION)))
+    assert statuses_in(reply) == [expected]
+
+
+@pytest.mark.parametrize(("level", "expected"), [(13, Status.NOT_YET), (Feature.TOUCHES.level, Status.OK)])
+@in_virtual_time
+async def test_a_read_for_watch_waits_while_a_group_rises_to_touches(level, expected):
+    reader = reader_of(OneReplica(PAIRS[:1], level=level), is_below_floor=lambda: True)
+    reply = await reader.read(read_frame(read_section(TTL, KEYS[:1], FOR_WATCH)))
     assert statuses_in(reply) == [expected]
