@@ -6,9 +6,10 @@ It needs only read commands. In particular it does not use MULTI, which a read-o
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import count
+from itertools import chain, count
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -28,6 +29,7 @@ from shardkv.interchange.records import Record, Report
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 from shardkv.wire.util.address import check_user_address
+from shardkv.wire.util.text import plural
 
 # The COUNT of each SCAN.
 PAGE_KEYS = 1000
@@ -69,7 +71,7 @@ def _parse(url: str) -> dict[str, Any]:
 
 
 class RedisSource:
-    """One database of a Redis, or all primaries of a Redis Cluster. Its methods raise RedisFailure."""
+    """One database of a server, or of all primaries of a cluster. Its methods raise RedisFailure."""
 
     def __init__(self, url: str, report: Report) -> None:
         self._options, self._report = _parse(url), report
@@ -137,8 +139,8 @@ class RedisSource:
             return [node]
         if "path" in self._options:
             raise RedisFailure(f"{self.name} is a node of a Redis Cluster: give its host and port")
-        options = {name: value for name, value in self._options.items() if name != "db"}
-        settings = dict(options)
+        # This client only lists the primaries. It rejects a database, although a cluster of Valkey has several.
+        settings = {name: value for name, value in self._options.items() if name != "db"}
         if settings.pop("connection_class", None):  # The cluster client of redis-py 6 takes only `ssl`.
             settings["ssl"] = True
         try:
@@ -150,7 +152,7 @@ class RedisSource:
             ) from None
         self._cleanup.callback(self._cluster.close)
         primaries = self._cluster.get_primaries()  # type: ignore[no-untyped-call]
-        return [self._client(options | {"host": primary.host, "port": primary.port}) for primary in primaries]
+        return [self._client(self._options | {"host": each.host, "port": each.port}) for each in primaries]
 
     def _client(self, options: dict[str, Any]) -> Redis:
         # No retries: a SCAN cursor means nothing to a server that has restarted or failed over.
@@ -194,18 +196,17 @@ class RedisSource:
         )
 
     def _note_other_databases(self) -> None:
-        if self._cluster is not None:
-            return
         try:
-            keyspace: Any = self._nodes[0].info("keyspace")
+            keyspaces: list[Any] = [node.info("keyspace") for node in self._nodes]
         except ResponseError:
             self._report.note(f"only database {self.database} was copied. Listing the others needs INFO")
             return
-        others = [
-            f"{name[2:]} ({stats['keys']:,} {'key' if stats['keys'] == 1 else 'keys'})"
-            for name, stats in keyspace.items()
-            if re.fullmatch(r"db[0-9]+", name) and int(name[2:]) != self.database
-        ]
+        counts = Counter[int]()
+        for name, stats in chain.from_iterable(keyspace.items() for keyspace in keyspaces):
+            if re.fullmatch(r"db[0-9]+", name):
+                counts[int(name[2:])] += stats["keys"]
+        del counts[self.database]
+        others = [f"{number} ({plural(keys, 'key')})" for number, keys in sorted(counts.items())]
         if others:
             self._report.note(
                 f"these databases were not copied: {', '.join(others)}. Copy each with its number in the URL"

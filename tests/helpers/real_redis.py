@@ -18,14 +18,14 @@ def free_port() -> int:
 
 
 @contextmanager
-def redis_server(*options: object) -> Iterator[int]:
+def redis_server(*options: object, program: str = "redis-server") -> Iterator[int]:
     """Yields the port of a server that accepts connections."""
-    if shutil.which("redis-server") is None:
-        pytest.skip("needs redis-server")
+    if shutil.which(program) is None:
+        pytest.skip(f"needs {program}")
     port = free_port()
     with tempfile.TemporaryDirectory() as folder:
         command = [
-            "redis-server",
+            program,
             "--bind",
             "127.0.0.1",
             "--port",

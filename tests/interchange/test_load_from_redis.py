@@ -199,6 +199,8 @@ def test_a_cluster_is_copied_whole_or_the_copy_fails() -> None:
             cluster.set(f"user:{number}", number)
         assert one.dbsize() and two.dbsize()
         assert copy(url) == {b"user:%d" % number: (b"%d" % number, None) for number in range(100)}
+        with pytest.raises(RedisFailure, match="SELECT is not allowed in cluster mode"):
+            copy(url.removesuffix("0") + "2")
 
         for node in (one, two):
             node.execute_command("ACL", "SETUSER", "app", "on", ">p", "~user:1*", "+@read")
@@ -215,6 +217,30 @@ def test_a_cluster_is_copied_whole_or_the_copy_fails() -> None:
         one.execute_command("CLUSTER", "SETSLOT", 5, "MIGRATING", two.execute_command("CLUSTER", "MYID"))
         with pytest.raises(RedisFailure, match="slots of the cluster are moving"):
             list(records)
+
+
+def test_the_named_database_of_a_valkey_cluster_is_copied_and_the_others_are_named() -> None:
+    with ExitStack() as stack:
+        buses, options = [free_port(), free_port()], ["--cluster-enabled", "yes", "--cluster-databases", 4]
+        servers = [redis_server(*options, "--cluster-port", bus, program="valkey-server") for bus in buses]
+        ports = [stack.enter_context(server) for server in servers]
+        one, two = (stack.enter_context(redis.Redis("127.0.0.1", port, protocol=2)) for port in ports)
+        one.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 8191)
+        two.execute_command("CLUSTER", "ADDSLOTSRANGE", 8192, 16383)
+        one.execute_command("CLUSTER", "MEET", "127.0.0.1", ports[1], buses[1])
+        while not all(b"cluster_state:ok" in node.execute_command("CLUSTER", "INFO") for node in (one, two)):
+            time.sleep(0.05)
+        # The key "b" has a slot of the first node, and "a" one of the second.
+        for port, key, databases in ((ports[0], "b", (0, 2)), (ports[1], "a", (0, 2, 3))):
+            for database in databases:
+                with redis.Redis("127.0.0.1", port, db=database, protocol=2) as node:
+                    node.set(key, database)
+        url, report = f"redis://127.0.0.1:{ports[0]}", Report()
+        assert copy(f"{url}/2", report) == copy(f"{url}?db=2") == {b"a": (b"2", None), b"b": (b"2", None)}
+        assert "these databases were not copied: 0 (2 keys), 3 (1 key)." in report.notes[0]
+        assert copy(url) == {b"a": (b"0", None), b"b": (b"0", None)}
+        with pytest.raises(RedisFailure, match="DB index is out of range"):
+            copy(f"{url}/4")
 
 
 def test_a_replica_is_copied_only_after_it_has_synchronized(port, client):
