@@ -1,8 +1,9 @@
 """Finds the header of a CSV table.
 
-After a leading comment, the header is the first row that names the wanted columns. The rows above it are a
-title. If another row names them too before the data begins, either could be the header, so the file is
-rejected, and the user must give the header's line. Once the data has begun, no row is taken for the header.
+After a leading comment, the header is the first row that names the wanted columns. The lines above it are
+skipped, and reported. If one of them could be a row of the table, or if another row names the columns too
+before the data begins, the file is rejected, and the user must give the header's line. Once the data has begun,
+no row is taken for the header.
 
 CSV has no syntax for comments. By custom they begin with `#`, but so do some headers, such as `#,id,name` and
 `#CHROM,POS,ID`. So such a line is a comment unless it names the wanted columns.
@@ -14,14 +15,17 @@ import csv
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import chain, dropwhile
+from itertools import chain, dropwhile, takewhile, tee
 
-from shardkv.interchange.records import ROW_KEY_HINT, BadRecord, Columns
+from shardkv.interchange.records import ROW_KEY_HINT, BadRecord, Columns, Report
+from shardkv.wire.util.text import plural
 
 # The header must be among this many lines, not counting a comment at the top of the file.
 MAX_TITLE_LINES = 100
 # Names with line breaks may extend a header by this many lines.
 MAX_HEADER_LINES = 200
+MAX_QUOTED_LINES = 20  # The report quotes this many skipped lines, and counts the others.
+SEPARATOR_LINE = re.compile(r"sep=.$")  # Excel reads the separator from such a line.
 COMMENT_MARK = re.compile(r' *"?#')  # A spreadsheet quotes a comment that has a separator.
 COMMENT_TEXT = re.compile(r' *"?#+(\s|$)')  # Data such as `#fff` has no space after the mark.
 DUMP_NAMES = ["key", "value", "ttl", "encoding"]  # The header that `dump` writes.
@@ -45,7 +49,12 @@ class Header:
     @property
     def width(self) -> int:
         """The number of columns up to the last named one. A spreadsheet may add empty ones after it."""
-        return 1 + max(at for at, name in enumerate(self.names) if name)
+        return max((at + 1 for at, name in enumerate(self.names) if name), default=0)
+
+    @property
+    def labels(self) -> list[str]:
+        """The names of the columns, where one without a name is called after its position."""
+        return [name or positional_name(at) for at, name in enumerate(self.names[: self.width])]
 
     @property
     def is_dump(self) -> bool:
@@ -59,8 +68,8 @@ class Header:
         return self.separator != "\t" and self.cells != unpadded
 
     def position_of(self, name: str) -> int:
-        """The position of a wanted column. Only an unnamed first column is wanted without being named."""
-        return self.names.index(name) if name in self.names else 0
+        """The position of a wanted column."""
+        return (self.names if name in self.names else self.labels).index(name)
 
 
 def split_line(line: str, separator: str) -> list[str]:
@@ -89,11 +98,14 @@ def two_headers(first: int, second: int) -> str:
     )
 
 
-def find_header(lines: Lines, columns: Columns, separators: str, number: int | None) -> tuple[Header, Lines]:
+def find_header(
+    lines: Lines, columns: Columns, separators: str, number: int | None, report: Report
+) -> tuple[Header, Lines]:
     """Return the header, and the lines below it. `number` is its line, if the user has given that.
 
     `lines` begins with one that is not blank. Raises BadRecord.
     """
+    lines, from_start = tee(lines)
     if number is None:
         head = _Head(_skip_comment(lines, columns.wanted, separators), separators)
     else:
@@ -101,18 +113,26 @@ def find_header(lines: Lines, columns: Columns, separators: str, number: int | N
     if number is not None and (head.line(0) is None or head.number(0) != number):
         raise BadRecord(number, "this line is blank or does not exist: check --header-line")
     places = range(MAX_TITLE_LINES if number is None else 1)
-    header = next(filter(None, (head.header_at(at, columns.wanted) for at in places)), None)
-    if header is None and columns.is_whole_row and columns.key == positional_name(0):
-        header = head.header_with_unnamed_first_column()
-    if header is None:
+    readings = next(filter(None, (head.headers_at(at, columns.wanted) for at in places)), None)
+    if readings is None:
+        # Without a name to look for, any later line could be a row with an empty cell.
+        has_name = not all(re.fullmatch(r"column [0-9]+", name) for name in columns.wanted)
+        by_labels = (
+            head.headers_at(at, columns.wanted, by_labels=True) for at in (places if has_name else [0])
+        )
+        readings = next(filter(None, by_labels), None)
+    if readings is None:
         raise BadRecord(head.number(0), _explain_missing_header(head.line(0) or "", columns, number))
+    header = _choose_separator(readings)
     try:
         next(csv.reader([header.text], delimiter=header.separator, skipinitialspace=True, strict=True))
     except csv.Error as error:
         raise BadRecord(header.first_line, f"a quotation mark in the header is wrong ({error})") from None
+    skipped = list(takewhile(lambda line: line[0] < header.first_line, from_start))
     if number is None:
-        _check_row_above(head, header, columns)
+        _check_lines_above(skipped, header, columns)
         _check_rows_before_data(head, header, columns)
+    _report_skipped(skipped, header, report)
     return header, head.lines_after(header.last_line)
 
 
@@ -150,15 +170,19 @@ class _Head:
         cells = next(csv.reader(read_lines(), delimiter=separator, skipinitialspace=True), [])
         return Header(self.number(at), self.number(at + len(texts) - 1), "".join(texts), separator, cells)
 
-    def header_at(self, at: int, wanted: set[str]) -> Header | None:
-        """The row that begins in this line, if any separator gives it the wanted names."""
+    def headers_at(self, at: int, wanted: set[str], by_labels: bool = False) -> list[Header]:
+        """The row that begins in this line, once for each separator that gives it the wanted names."""
         rows = (self.row_at(at, separator) for separator in self._separators)
-        return next((row for row in rows if wanted.issubset(row.names)), None)
+        return [row for row in rows if wanted.issubset(row.labels if by_labels else row.names)]
 
-    def header_with_unnamed_first_column(self) -> Header | None:
-        """It must be the first line, because any later one could be a row whose first cell is empty."""
-        rows = (self.row_at(0, separator) for separator in self._separators)
-        return next((row for row in rows if any(row.names) and not row.names[0]), None)
+
+def _choose_separator(readings: list[Header]) -> Header:
+    """The reading of a header that has the most names, and then the most cells. Raises BadRecord for a tie."""
+    best, *others = sorted(readings, key=lambda row: (_count_filled(row.cells), len(row.cells)), reverse=True)
+    if others and _count_filled(others[0].cells) == _count_filled(best.cells) > 1:
+        reason = f"the separator may be {best.separator!r} or {others[0].separator!r}"
+        raise BadRecord(best.first_line, f"{reason}: rename the column that has the other one in its name")
+    return best
 
 
 def _skip_comment(lines: Lines, wanted: set[str], separators: str) -> Lines:
@@ -190,16 +214,29 @@ def _may_begin_header(line: str, below: str, wanted: set[str], separators: str) 
     return False
 
 
-def _check_row_above(head: _Head, header: Header, columns: Columns) -> None:
-    """Raise BadRecord if skipping the title would lose a row, as after a file was sorted with its header."""
-    line = head.line(head.position(header.first_line) - 1) or ""
-    cells = split_line(line, header.separator)
-    is_prose = f"{header.separator} " in line and not header.is_padded
-    is_complete = len(cells) >= header.width or not columns.is_whole_row
-    has_wanted_cells = all(_cell(cells, header.position_of(name)) for name in columns.wanted)
-    if is_complete and has_wanted_cells and _count_filled(cells) > 1 and not is_prose:
-        advice = f"move it down, or give --header-line {header.first_line} if it is a title"
-        raise BadRecord(header.first_line - 1, f"this row is above the header: {advice}")
+def _check_lines_above(skipped: list[tuple[int, str]], header: Header, columns: Columns) -> None:
+    """Raise BadRecord if a skipped line could be a row, as after a file was sorted with its header."""
+    above = _Head(iter(skipped), header.separator)
+    key = header.position_of(columns.key)
+    # A line without the separator is a title, unless the table has only one column.
+    min_cells = max(min(2, header.width), *(1 + header.position_of(name) for name in columns.wanted))
+    for at, (number, line) in enumerate(skipped):
+        if COMMENT_TEXT.match(line) or SEPARATOR_LINE.match(line):
+            continue
+        cells = above.row_at(at, header.separator).cells
+        if len(cells) >= min_cells and _cell(cells, key):
+            advice = f"move it down, or give --header-line {header.first_line} if all lines above are a title"
+            raise BadRecord(number, f"this row is above the header, and could be data: {advice}")
+
+
+def _report_skipped(skipped: list[tuple[int, str]], header: Header, report: Report) -> None:
+    filled = [(number, line.strip()) for number, line in skipped if line.replace(header.separator, "").strip()]
+    for number, text in filled[:MAX_QUOTED_LINES]:
+        report.note(f"line {number} is above the header, and was skipped: {text[:80]!r}")
+    if rest := filled[MAX_QUOTED_LINES:]:
+        report.note(
+            f"{plural(len(rest), 'further line was', 'further lines were')} skipped, up to line {rest[-1][0]}"
+        )
 
 
 def _check_rows_before_data(head: _Head, header: Header, columns: Columns) -> None:
@@ -209,15 +246,15 @@ def _check_rows_before_data(head: _Head, header: Header, columns: Columns) -> No
     key = header.position_of(columns.key)
     at = head.position(header.last_line) + 1
     while at < MAX_TITLE_LINES and head.line(at) is not None:
-        other = head.header_at(at, columns.wanted)
-        if other is not None and other.names != header.names:
-            raise BadRecord(other.first_line, two_headers(header.first_line, other.first_line))
+        others = head.headers_at(at, columns.wanted)
+        if others and all(other.names != header.names for other in others):
+            raise BadRecord(head.number(at), two_headers(header.first_line, head.number(at)))
         row = head.row_at(at, header.separator)
         # A further line of a title may have one cell, or be prose with too few, like "May 1, 2024".
         is_short_prose = len(row.cells) < header.width and f"{header.separator} " in row.text
         may_be_title = _count_filled(row.cells) <= 1 or is_short_prose
         is_data = _cell(row.cells, key) and not may_be_title and not COMMENT_TEXT.match(row.text)
-        if is_data and other is None:
+        if is_data and not others:
             return
         at = head.position(row.last_line) + 1
 

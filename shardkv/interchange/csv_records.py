@@ -25,7 +25,6 @@ from shardkv.interchange.csv_header import (
     Header,
     Lines,
     column_names,
-    positional_name,
     split_line,
 )
 from shardkv.interchange.csv_table import NULL, Table, read_table, unescape
@@ -43,6 +42,7 @@ from shardkv.interchange.records import (
 )
 
 ENCODINGS = ("text", "base64", "escaped", "escaped-base64")
+ENCODING_HINT = f"if so, give the file all columns of a dump, {','.join(DUMP_NAMES)}. If not, rename `encoding`"
 # Spreadsheets evaluate a cell that begins with one of these signs, some also in their full-width forms or after
 # white space. They drop a leading apostrophe.
 NEEDS_ESCAPE = re.compile(r"\s*[-=+@－＝＋＠]|['\t]")
@@ -59,8 +59,9 @@ def read_headerless_csv(lines: Lines, report: Report, separators: str, dialect: 
     if NO_ROW.match(line):
         raise BadRecord(number, "this looks like a comment or a setting: delete it, or quote its key")
     separator = _find_separator(head, separators)
-    if f"{separator} " in QUOTED_TEXT.sub("", line):
-        report.note(f"warning: line {number} has a space after its {separator!r}, and such spaces were kept")
+    if dialect is None and f"{separator} " in QUOTED_TEXT.sub("", line):
+        advice = f"give --dialect quoted to keep such spaces, or add the header `key{separator} value` instead"
+        raise BadRecord(number, f"a space follows the {separator!r}: {advice} of --no-header to drop them")
     if not any(split_line(line, separator)[1:]):  # A spreadsheet saves a title like this.
         report.note(f"warning: line {number} may be a title, and was loaded as a key with an empty value")
     header = Header(number - 1, number - 1, f"key{separator}value", separator, ["key", "value"])
@@ -86,20 +87,26 @@ class PairTable(Table):
         """Raises BadRecord."""
         super().__init__(header, columns, is_header_certain)
         ttl = columns.ttl_name(self.is_dump)
-        used = {columns.key, columns.value, "encoding", *filter(None, [ttl])}
+        used = {columns.key, columns.value, *filter(None, [ttl])}
+        # In a table that was not made for `load`, a column `encoding` may mean anything.
+        may_be_ours = (
+            "encoding" in self._names and "encoding" not in used and columns.wanted <= {"key", "value"}
+        )
+        self._is_encoding_certain = not columns.are_chosen or set(DUMP_NAMES).issubset(self._names)
+        if may_be_ours and self._is_encoding_certain:
+            used.add("encoding")
         self._check_names(used)
         # These are the positions of the columns in a row.
         self._value = header.position_of(columns.value)
         self._ttl = self._names.index(ttl) if ttl in self._names else None
-        has_encoding = "encoding" in self._names and "encoding" not in (columns.key, columns.value, ttl)
-        self._encoding = self._names.index("encoding") if has_encoding else None
+        self._encoding = self._names.index("encoding") if may_be_ours else None
         self._ignored: list[str] = []  # The names of the columns that the user has not chosen.
         # The columns without a name must be empty, unless the user has chosen others.
         self._unnamed: list[int] = []
-        for at, name in enumerate(self._names[: self._width]):
-            if columns.are_chosen and name not in used:
-                self._ignored.append(name or positional_name(at))
-            elif not columns.are_chosen and not name:
+        for at, label in enumerate(header.labels):
+            if columns.are_chosen and label not in used:
+                self._ignored.append(label)
+            elif not columns.are_chosen and not self._names[at]:
                 self._unnamed.append(at)
 
     def _check_names(self, used: set[str]) -> None:
@@ -140,7 +147,14 @@ class PairTable(Table):
             raise ValueError(
                 f"it has no {missing}: add a {self.separator!r} for each empty cell, or delete the line"
             )
-        key, value = _decode(cells[self._key], cells[self._value], _optional(cells, self._encoding))
+        encoding = _optional(cells, self._encoding).strip().lower()
+        if not self._is_encoding_certain:
+            if encoding in ENCODINGS and encoding != "text":
+                raise ValueError(
+                    f"it is unclear whether {encoding!r} applies to the key and the value: {ENCODING_HINT}"
+                )
+            encoding = ""
+        key, value = _decode(cells[self._key], cells[self._value], encoding)
         return Record(number, key, value, parse_ttl(_optional(cells, self._ttl)))
 
     def _explain_surplus_cell(self, at: int, cells: list[str]) -> str:
@@ -163,10 +177,9 @@ class _HeaderlessTable(PairTable):
         return False
 
 
-def _decode(key: str, value: str, encoding_cell: str) -> tuple[bytes, bytes]:
+def _decode(key: str, value: str, encoding: str) -> tuple[bytes, bytes]:
     """The bytes that the cells of a key and a value stand for. Raises ValueError."""
-    encoding = encoding_cell.strip().lower() or "text"
-    if encoding == "text":
+    if encoding in ("", "text"):
         return key.encode(), value.encode()
     if encoding not in ENCODINGS:
         raise ValueError(

@@ -4,8 +4,8 @@ A file may have any of several separators, capitals in the header, blank lines, 
 A row that could mean two things is an error.
 
 Spreadsheets quote cells, but databases write text with tabs or bars between the cells and no quoting. A
-file rarely shows which it is. Unless the user names the dialect, it is read as quoted, with a warning about the
-first cell that the other dialects would read differently. It is rejected if a quoted cell seems to hold rows.
+file rarely shows which it is. Unless the user names the dialect, such a file is rejected at the first line that
+the dialects would read differently.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ QUOTING_HINT = "quote the whole cell and double each mark in it, or give --diale
 # MySQL writes the last three escapes and \0. PostgreSQL writes all but \0, and \N for NULL.
 BACKSLASH_ESCAPES = {"0": "\0", "b": "\b", "f": "\f", "r": "\r", "v": "\v", "n": "\n", "t": "\t", "\\": "\\"}
 NULL = r"\N"
-LIKELY_ESCAPE = re.compile(r"\\[\\0nrtN]")
+# Databases write only these escapes. They also escape a separator or a line break as it is.
+LIKELY_ESCAPE = re.compile(r"\\[\\0bfnrtvN|\t\n]")
 SECOND_HEADER = (
     "this row looks like a second header: delete it or split the file. If it is data, use JSON Lines"
 )
 SPACE_BEFORE_QUOTE = (
-    "a space precedes a cell's quotation marks, so it and the marks were kept as part of the cell. "
-    "If they are not, delete the space and load the file again"
+    f"a space precedes a cell's quotation marks: delete it. If both are part of the cell, {QUOTING_HINT}"
 )
 SPACED_QUOTE = re.compile(r'[ \t]+"')
 
@@ -57,10 +57,11 @@ class Table(ABC):
         self.separator = header.separator
         self.is_padded = header.is_padded
         self.is_dump = header.is_dump and not columns.is_whole_row
+        self.has_dump_header = header.is_dump
+        self.has_one_cell = len(header.cells) == 1
         # A quoted header shows the dialect, and so does the header of our own dumps.
-        self.may_be_unquoted = (
-            self.separator in UNQUOTED_SEPARATORS and '"' not in header.text and not self.is_dump
-        )
+        is_quoted = _has_quoted_cell(header.text, self.separator) or header.is_dump
+        self.may_be_unquoted = self.separator in UNQUOTED_SEPARATORS and not is_quoted
         self.lacks_line_break = False  # Whether the file ends in the middle of the current row's line.
         self._header, self._columns = header, columns
         self._names, self._width = header.names, header.width
@@ -136,13 +137,11 @@ class Table(ABC):
 
 def read_table(lines: Lines, table: Table, report: Report, dialect: str | None) -> Iterator[Record]:
     """Split the lines below the header into rows, and yield their records. Raises BadRecord."""
-    is_ambiguous = dialect is None and table.may_be_unquoted
-    texts = _warn_of_ambiguity(lines, table.separator, report) if is_ambiguous else (line for _, line in lines)
+    texts = _reject_ambiguity(lines, table) if dialect is None else (line for _, line in lines)
     is_quoted = dialect in (None, "quoted")
     row_lines: list[str] = []  # The lines of the current row, as they are written.
-    spaced_quotes = Occurrences()
     rows = csv.reader(
-        _copy_into(row_lines, texts),
+        _copy_into(row_lines, texts, keeps_marks=table.has_dump_header),
         delimiter=table.separator,
         skipinitialspace=table.is_padded,
         strict=True,
@@ -155,18 +154,19 @@ def read_table(lines: Lines, table: Table, report: Report, dialect: str | None) 
         try:
             cells = next(rows, None)
         except csv.Error as error:
-            advice = DIALECT_HINT if is_ambiguous else QUOTING_HINT
             reason = f"a quotation mark is wrong, or has no counterpart ({error})"
-            raise BadRecord(first_line, f"{reason}: {advice}") from None
+            raise BadRecord(first_line, f"{reason}: {QUOTING_HINT}") from None
         if cells is None:
-            spaced_quotes.warn(report, SPACE_BEFORE_QUOTE)
             table.add_warnings(report)
             return
         last_line = table.line + rows.line_num
         try:
-            # A cell with both a line break and a separator probably has swallowed rows of an unquoted file.
-            if is_ambiguous and last_line > first_line and any(table.separator in cell for cell in cells):
-                raise ValueError(f"a quotation mark joins all rows up to line {last_line}: {DIALECT_HINT}")
+            if (
+                is_quoted
+                and not table.has_dump_header
+                and _has_spaced_quote("".join(row_lines), cells, table.separator)
+            ):
+                raise ValueError(SPACE_BEFORE_QUOTE)
             if dialect == "backslash":
                 cells = table.unescaped(cells)
             table.lacks_line_break = not row_lines[-1].endswith("\n")
@@ -174,13 +174,15 @@ def read_table(lines: Lines, table: Table, report: Report, dialect: str | None) 
         except ValueError as error:
             raise BadRecord(first_line, str(error)) from None
         if record is not None:
-            if is_quoted and _has_spaced_quote("".join(row_lines), cells, table.separator):
-                spaced_quotes.add(first_line)
             yield record
 
 
-def _copy_into(copies: list[str], texts: Iterator[str]) -> Iterator[str]:
+def _copy_into(copies: list[str], texts: Iterator[str], keeps_marks: bool) -> Iterator[str]:
+    """Yield the lines, and add each to `copies`, which the caller empties before each row."""
     for text in texts:
+        # Concatenated files have a byte order mark where each began. Only in a dump is it part of a key.
+        if not copies and not keeps_marks:
+            text = text.lstrip("\ufeff")
         copies.append(text)
         yield text
 
@@ -193,17 +195,22 @@ def _has_spaced_quote(row: str, cells: list[str], separator: str) -> bool:
     return any(SPACED_QUOTE.match(cell) and separator + cell in separator + row for cell in cells)
 
 
-def _warn_of_ambiguity(lines: Lines, separator: str, report: Report) -> Iterator[str]:
-    """Yield the lines, and report the first one whose meaning depends on the dialect."""
+def _has_quoted_cell(line: str, separator: str) -> bool:
+    return '"' in line and any(cell.lstrip("\ufeff ").startswith('"') for cell in line.split(separator))
+
+
+def _reject_ambiguity(lines: Lines, table: Table) -> Iterator[str]:
+    """Yield the lines. Raises BadRecord at the first one whose meaning depends on an unknown dialect."""
     for number, line in lines:
-        has_quotes = line.startswith('"') or f'{separator}"' in line
-        if has_quotes or LIKELY_ESCAPE.search(line):
-            choice = "quotation marks around a cell were removed" if has_quotes else "backslashes were kept"
-            report.note(f"warning: line {number} is ambiguous, and {choice}: {DIALECT_HINT}")
-            yield line
-            break
+        if table.may_be_unquoted and _has_quoted_cell(line, table.separator):
+            raise BadRecord(number, f"a quotation mark may quote its cell, or be part of it: {DIALECT_HINT}")
+        if table.may_be_unquoted and LIKELY_ESCAPE.search(line):
+            raise BadRecord(number, f"a backslash may begin an escape, or be part of its cell: {DIALECT_HINT}")
+        # A header with one cell does not show the separator.
+        if table.has_one_cell and table.separator != "\t" and "\t" in line.strip():
+            advice = "give --format tsv if it separates cells, or --dialect quoted if it is part of one"
+            raise BadRecord(number, f"the header has one column, but this row has a tab: {advice}")
         yield line
-    yield from (line for _, line in lines)
 
 
 def unescape(cell: str) -> str:

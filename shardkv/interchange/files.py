@@ -133,7 +133,7 @@ def _read_csv(
     dialect: str | None,
     header_line: int | None,
 ) -> Iterator[Record]:
-    header, rows = find_header(lines, columns, separators, header_line)
+    header, rows = find_header(lines, columns, separators, header_line, report)
     table_type = RowTable if columns.is_whole_row else PairTable
     table = table_type(header, columns, is_header_certain=header_line is not None)
     records = read_table(rows, table, report, dialect)

@@ -225,10 +225,8 @@ def test_a_default_csv_dump_needs_only_base64_and_calls_no_function(key, value, 
 @pytest.mark.parametrize("separator", "\t|")
 def test_a_quotation_mark_in_unquoted_text_never_swallows_rows(separator):
     text = 'key\tvalue\nt/1\t"Night train\nt/2\tHarbour\nt/3\tSingle 12"\n'.replace("\t", separator).encode()
-    with pytest.raises(BadRecord, match=r"line 2: .* joins all rows up to line 4: give --dialect"):
+    with pytest.raises(BadRecord, match=r"line 2: a quotation mark may quote its cell.* give --dialect"):
         read(text)
-    with pytest.raises(BadRecord, match=r"line 2: a quotation mark is wrong.* give --dialect"):
-        read(text[:-2])
     assert [value for _, value, _ in read(text, dialect="plain")] == [
         b'"Night train',
         b"Harbour",
@@ -240,19 +238,44 @@ def test_a_quotation_mark_in_unquoted_text_never_swallows_rows(separator):
 @pytest.mark.parametrize(
     ("cell", "quoted", "backslash"), [('"a"', b"a", b'"a"'), (r"a\tb\\n\n", rb"a\tb\\n\n", b"a\tb\\n\n")]
 )
-def test_a_cell_that_depends_on_the_dialect_gets_a_warning(cell, quoted, backslash):
+def test_a_cell_that_depends_on_the_dialect_needs_the_option(cell, quoted, backslash):
     text, report = f"key\tvalue\nj\t1\nk\t{cell}\nl\t2\n".encode(), Report()
     for dialect, value in (("quoted", quoted), ("backslash", backslash), ("plain", cell.encode())):
         assert read(text, dialect=dialect, report=report)[1] == (b"k", value, None)
     assert not report.notes
-    assert read(text, report=report) == read(text, dialect="quoted")
-    assert "line 3 is ambiguous" in report.notes[0]
+    with pytest.raises(BadRecord, match=r"line 3: .* give --dialect"):
+        read(text)
 
 
-def test_quotation_marks_around_the_first_cell_get_a_warning():
-    report = Report()
-    assert read(b'key\tvalue\n"k"\t1\n', report=report) == [(b"k", b"1", None)]
-    assert "line 2 is ambiguous, and quotation marks" in report.notes[0]
+@pytest.mark.parametrize(
+    "text", ['key\tvalue\n"k"\t1\n', 'key | value\nk | "1"\n', "key|value\nk|a\\fb\n", 'key|value|5"\nk|"1"|\n']
+)
+def test_other_cells_that_depend_on_the_dialect_are_rejected(text):
+    with pytest.raises(BadRecord, match=r"line 2: .* give --dialect"):
+        read(text.encode(), columns=Columns.chosen("key", "value"))
+
+
+def test_a_backslash_that_no_database_writes_needs_no_dialect():
+    assert read(b'key\tvalue\nk\tC:\\Users 5"\n') == [(b"k", b'C:\\Users 5"', None)]
+
+
+@pytest.mark.parametrize("separator", ",\t")
+def test_a_dump_is_never_ambiguous(separator):
+    pairs = [("\ufeffa".encode(), rb"\n", None), (b'a, "', b' "', None), (b'"a"', b"# a", None)]
+    dump = (csv_header(separator) + "".join(as_csv(*pair, separator) for pair in pairs)).encode()
+    assert read(dump) == read(dump, columns=Columns.chosen("key", "value")) == pairs
+    assert [key for key, _, _ in read(dump, columns=Columns.whole_row("key"))] == [key for key, _, _ in pairs]
+
+
+def test_with_chosen_columns_only_a_dump_has_an_encoding():
+    foreign, columns = b"name,content,encoding\nlogo,YQ==,base64\n", Columns.chosen("name", "content")
+    assert read(foreign, columns=columns) == [(b"logo", b"YQ==", None)]
+    assert notes_about(foreign, columns) == ["these fields of it were ignored: 'encoding'"]
+    columns = Columns.chosen("key", "value")
+    assert read(b"note,key,value,ttl,encoding\nx,YQ==,Yg==,,base64\n", columns=columns) == [(b"a", b"b", None)]
+    assert read(b"key,value,encoding\na,b,gzip\n", columns=columns) == [(b"a", b"b", None)]
+    with pytest.raises(BadRecord, match=r"line 2: it is unclear whether 'base64' applies.* rename"):
+        read(b"key,value,encoding,size\nlogo,YQ==,base64,1\n", columns=columns)
 
 
 def test_null_is_no_ttl_and_no_value():

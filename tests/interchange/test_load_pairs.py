@@ -112,7 +112,7 @@ def test_the_error_names_the_map_format_only_for_a_file_that_may_be_a_map(text, 
     assert ("--format map" in str(raised.value)) == is_named
 
 
-@pytest.mark.parametrize(("text", "options"), [("a, 1\n", NO_HEADER), (" a,1", NO_HEADER), ('{"a ": 1}', MAP)])
+@pytest.mark.parametrize(("text", "options"), [(" a,1", NO_HEADER), ('{"a ": 1}', MAP)])
 def test_spaces_are_kept_with_a_warning(text, options):
     report = Report()
     assert " " in "".join(*read(text, report=report, **options))
@@ -124,12 +124,27 @@ def test_spaces_are_kept_with_a_warning(text, options):
     ("first", "options"),
     [("a,1", NO_HEADER), ("key,value", {}), ("id,text", {"columns": Columns.whole_row("id")})],
 )
-def test_quotation_marks_after_a_space_are_kept_with_one_warning(first, options, row):
-    report = Report()
-    pairs = read(f'{first}\n"Cart","Korb\n"\n{row}\n{row.replace("Order", "Buy")}\n', report=report, **options)
-    assert '"Bestellen' in dict(pairs)["Order"]
-    (note,) = report.notes
-    assert note.startswith("warning: line 4 and 1 more: a space precedes a cell's quotation marks")
+def test_quotation_marks_after_a_space_are_rejected(first, options, row):
+    with pytest.raises(BadRecord, match="line 4: a space precedes a cell's quotation marks"):
+        read(f'{first}\n"Cart","Korb\n"\n{row}\n', **options)
+
+
+def test_a_space_after_the_separator_needs_a_header_or_the_dialect():
+    with pytest.raises(BadRecord, match=r"line 1: a space follows .* --dialect quoted .* `key, value`"):
+        read("a, 1\n", **NO_HEADER)
+    assert read("a, 1\n", dialect="quoted", **NO_HEADER) == [("a", " 1")]
+    assert read("key, value\na, 1\n") == [("a", "1")]
+
+
+def test_random_concatenated_files_lose_only_their_byte_order_marks():
+    for seed in range(100):
+        chance, saved = Random(seed), io.StringIO()
+        writer = csv.writer(saved, quoting=chance.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]))
+        rows = [(f"k{number}", chance.choice(["1", "\ufeff", "a\n\ufeffb"])) for number in range(4)]
+        for row in rows:
+            saved.write(chance.choice(["", "\ufeff"]))
+            writer.writerow(row)
+        assert read(saved.getvalue(), **NO_HEADER) == read("key,value\n" + saved.getvalue()) == rows, seed
 
 
 @pytest.mark.parametrize(

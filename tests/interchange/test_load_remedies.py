@@ -124,7 +124,8 @@ CSV = 'a,1\nb,"x,""é"""\n'
 )
 def test_the_advised_option_yields_every_pair(text, advice, options):
     assert advice in load(text, Columns())[1]
-    assert load(text, **{"columns": Columns()} | options) == (PAIRS, "")
+    values, notes = load(text, **{"columns": Columns()} | options)
+    assert values == PAIRS and notes in ("", "line 1 is above the header, and was skipped: '[Report]'")
 
 
 @pytest.mark.parametrize(("dialect", "second"), [("plain", "x\\ty"), ("backslash", "x\ty")])

@@ -42,9 +42,7 @@ def encoded(rows: dict[bytes, object]) -> dict[bytes, bytes]:
         "Name,id\nZoë,007\n,8",
         '"id";"Name"\r"007";"Zoë"\r"8";""\r',
         "sep=;\nid;Name\n007;Zoë\n8;\n",
-        "Customers,\n" + TABLE,
-        "Customers, by number\n" + TABLE,
-        "Exported,today\n,\n" + TABLE,
+        ",Customers\n,\n" + TABLE,
         '"Our\ncustomers"\n' + TABLE,
         "Title\n" * 99 + TABLE,
         "\n\nid,Name\n\n007,Zoë\n,\n  \n8,\n,\n",
@@ -76,7 +74,6 @@ def test_encodings_line_endings_and_gzip_make_no_difference() -> None:
         ("ID,value,encoding\n1,'a,base64\n", {"ID": "1", "value": "'a", "encoding": "base64"}),
         ("id\n1\n", {"id": "1"}),
         (",x,y\nid,a,b\n1,2,3\n", {"id": "1", "a": "2", "b": "3"}),
-        ("x,y\nid,a,b\n1,2,3\n", {"id": "1", "a": "2", "b": "3"}),
         ('{"ID": 1, "a": [{"z": null, "b": true}], "A": 2}', {"ID": 1, "a": [{"z": None, "b": True}], "A": 2}),
     ],
 )
@@ -117,7 +114,8 @@ def test_the_dialect_applies() -> None:
     assert read(text, dialect="plain") == encoded({b"1": {"id": "1", "a": '"x\\ty"', "b": "\\N"}})
     for clear in (text.replace("id", '"id"'), text.replace("\t", ",")):
         assert read(clear, report=report) and not report.notes
-    assert read(text, report=report) and "line 2 is ambiguous" in report.notes[0]
+    with pytest.raises(BadRecord, match=r"line 2: .* give --dialect"):
+        read(text)
 
 
 @pytest.mark.parametrize(
@@ -136,6 +134,10 @@ def test_the_dialect_applies() -> None:
         ("id,a\n1,2,5\n", "line 2: cell 3 is under a column without a name"),
         ("id,a,b\n1,2", "line 2: it has 2 cells, but the header has 3"),
         ("1,x\nid,a\n2,y\n", "line 1: this row is above the header"),
+        ("x,y\nid,a,b\n1,2,3\n", "line 1: this row is above the header"),
+        ("1\nid\n2\n", "line 1: this row is above the header"),
+        ("id, old;id\n1;2\n", "line 1: the separator may be ',' or ';'"),
+        ("id\n0\t7\n", "line 2: the header has one column, but this row has a tab"),
         ("1, x\nid, a\n2, y\n", "line 1: this row is above the header"),
         ("id,a\n1,x\na,id\n", "line 3: this row looks like a second header"),
         ("id,a,b\n1,x,y\nid,a,c\n", "line 3: this row looks like a second header"),

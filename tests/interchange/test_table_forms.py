@@ -7,7 +7,7 @@ import io
 import json
 import random
 import re
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -156,10 +156,8 @@ def test_a_file_that_is_truncated_before_the_last_cell_is_rejected(row):
     [
         pytest.param("# About this file\n" * 20_000, id="a long one"),
         pytest.param('#About\n\n"# a, b",\n' * 200 + "Title\n", id="saved by a spreadsheet"),
-        "#exported,today\n",
         "# Columns, id, name\n",
         "# Sorted by name, id\n",
-        "#columns,id,name\n#\n",
         "# key,id\n# text,name\n",
         "# Columns, id, name\nTitle\n",
         '# He said,"no\n#\n',
@@ -167,7 +165,43 @@ def test_a_file_that_is_truncated_before_the_last_cell_is_rejected(row):
 )
 def test_a_comment_above_the_header_is_skipped(comment):
     assert rows_of(comment + TABLE) == {"7": ADA}
-    assert read(comment + TABLE, Columns.chosen("id", "name")) == ({"7": "Ada"}, [])
+    values, notes = read(comment + TABLE, Columns.chosen("id", "name"))
+    assert values == {"7": "Ada"} and notes[0].startswith("line 1 is above the header, and was skipped")
+
+
+@pytest.mark.parametrize("options", [{}, {"header_line": 26}])
+def test_the_skipped_lines_are_quoted_and_then_counted(options):
+    _, notes = read("Title\n,\n" + "# Text\n" * 22 + "\n" + TABLE, Columns.whole_row("id"), **options)
+    assert notes[:2] == [
+        "line 1 is above the header, and was skipped: 'Title'",
+        "line 3 is above the header, and was skipped: '# Text'",
+    ]
+    assert notes[20:] == ["3 further lines were skipped, up to line 24"]
+
+
+@pytest.mark.parametrize(
+    "above",
+    ["apple,", "Customers, by number", '1,"a, b"', "1,a\n,", "1,a\nTitle", "#fff,white", "#a,b\n# Text"],
+)
+@pytest.mark.parametrize("columns", [Columns.whole_row("id"), Columns.chosen("id", "name")])
+def test_any_line_above_the_header_that_could_be_data_needs_the_option(above, columns):
+    text, line = f"{above}\n{TABLE}", above.count("\n") + 2
+    with pytest.raises(BadRecord, match=f"line 1: this row is above the header.* --header-line {line} "):
+        read(text, columns)
+    assert list(read(text, columns, header_line=line)[0]) == ["7"]
+
+
+@pytest.mark.parametrize("text", ["\tid\n0\t7\n", "id\t\n7\t\n", "id, old;id;a\n1;7;x\n"])
+def test_the_separator_is_the_one_that_gives_the_header_most_columns(text):
+    assert list(rows_of(text)) == ["7"]
+
+
+@pytest.mark.parametrize("title", ["", "Texts\n"])
+def test_an_unnamed_column_can_be_chosen(title):
+    text = f"{title},en,,de\nhi,Hello,x,Hallo\n"
+    values, notes = read(text, Columns.chosen("column 1", "en"))
+    assert values == {"hi": "Hello"} and notes[-1] == "these fields of it were ignored: 'column 3', 'de'"
+    assert read(text, Columns.chosen("de", "Column 3"))[0] == {"Hallo": "x"}
 
 
 @pytest.mark.parametrize("comment_lines", [0, 150])
@@ -337,6 +371,33 @@ def test_random_tables_have_the_rows_that_pythons_csv_reads():
         comment = "# By name, id, and age\n" * chance.choice([0, 1, 120])
         with pytest.raises(BadRecord, match="if it is no row") if is_ambiguous else nullcontext():
             assert rows_of(comment + saved.getvalue(), dialect="quoted") == expected, seed
+
+
+def test_a_random_table_gives_all_of_its_rows_or_an_error_wherever_its_header_is():
+    loaded = 0
+    for seed in range(600):
+        chance, saved = random.Random(seed), io.StringIO()
+        names = chance.sample(["id", "name", "a"], k=3)
+        rows = [{name: random_text(chance) for name in names} for _ in range(3)]
+        for number, row in enumerate(rows):
+            row["id"] = f"{chance.choice(['', '#'])}{number}"
+            row[names[0]] = row[names[0]].replace("#", "#x")  # Otherwise the row could be a comment.
+        lines, at = [list(row.values()) for row in rows], chance.randrange(4)
+        lines.insert(at, names)
+        separator = chance.choice(",;\t|")
+        if separator in "\t|" and chance.random() < 0.5 and not any("\n" in "".join(line) for line in lines):
+            saved.writelines(
+                separator.join(cell.replace(separator, "") for cell in line) + "\n" for line in lines
+            )
+            rows = [{name: cell.replace(separator, "") for name, cell in row.items()} for row in rows]
+        else:
+            csv.writer(saved, delimiter=separator).writerows(lines)
+        with suppress(BadRecord):
+            values, _ = read(saved.getvalue(), Columns.chosen("id", "name"))
+            assert values == {row["id"]: row["name"] for row in rows}, seed
+            assert rows_of(saved.getvalue()) == {row["id"]: row for row in rows}, seed
+            loaded += 1
+    assert loaded > 60
 
 
 def test_random_documents_have_the_rows_that_pythons_json_wrote():

@@ -108,7 +108,7 @@ def _parse_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
     "--dialect",
     type=click.Choice(DIALECTS),
     help="How CSV protects special characters: by quotation marks as in spreadsheets, not at all, or by "
-    "backslashes as in `mysql -B` and PostgreSQL's COPY.  [default: quoted, with checks for ambiguity]",
+    "backslashes as in `mysql -B` and PostgreSQL's COPY.  [default: quoted, but an ambiguous file is rejected]",
 )
 @click.option("--key-column", metavar="NAME", help="The column or JSON field with the keys.  [default: key]")
 @click.option(
@@ -180,36 +180,38 @@ def load(
     All input is checked before anything is loaded, so a pipe is first copied to a temporary file. Existing keys
     get the new value, and a key's last record wins. `ttl` is in seconds, and optional.
 
-    With --key-column, --value-column or --ttl-column, all other columns are ignored and named in a note, except
-    `encoding` in CSV. That includes `ttl`, unless the records are in the format that `dump` writes.
+    With --key-column, --value-column or --ttl-column, all other columns are ignored and named in a note. That
+    includes `ttl` and `encoding`, unless the records are in the format that `dump` writes. An unnamed column is
+    called after its position, as in `column 1`.
 
     With --row-key, any table can be loaded. CSV cells stay text, and `ttl` and `encoding` are ordinary columns.
-    Empty and duplicate keys are rejected. A row may lack its last empty cells, and an unnamed first column is
-    called `column 1`. --row-key keeps the spaces around keys, and loads a row of totals like any other.
+    Empty and duplicate keys are rejected. A row may lack its last empty cells. --row-key keeps the spaces
+    around keys, and loads a row of totals like any other.
 
     CSV may have `#` comments and a title above its header, columns in any order, `;`, tabs or `|` as
     separators, blank lines, and quoted line breaks, which become line feeds. JSON may be one array of objects,
     alone or inside an object. An array, a map, or an export of etcd or Consul can have up to 64 MiB.
 
-    The header is the first line that names the columns of the key and the value, or that of --row-key. If
-    another line names them too before the data begins, or the line directly above looks like data, the file
-    needs --header-line. A later row that contains a column's name is data.
+    The header is the first line that names the columns of the key and the value, or that of --row-key. The
+    lines above it are skipped and reported. The file needs --header-line if one of them could be a row, such as
+    `Prices,` or `#fff,white`, or if another line names the columns too before the data begins. A later row that
+    contains a column's name is data.
 
     Other ambiguous input is rejected. In CSV, that is an unknown column, a cell after the last named column, a
     row such as `value,key` that could begin a second table, and a TTL such as `1.800` or `1,800`, whose meaning
     depends on the locale. In JSON, an object with two arrays of rows is rejected, and so is a table that is
     arranged by column: in pandas, export with `to_json(orient="records", lines=True)`.
 
-    Text with tabs or `|` may come from a spreadsheet or from a database. Without --dialect, the command warns
-    if that makes a difference, and fails if a quotation mark would join several rows.
+    Text with tabs or `|` may come from a spreadsheet or from a database. It needs --dialect if a cell begins
+    with a quotation mark or has an escape such as `\\n`, unless the header is quoted or is that of a dump.
 
     From Redis it copies strings with their TTLs. If it skips any keys, it reports them and exits with 1. A
     replica that has never synchronized is rejected.
 
-    For a Redis Cluster, name any node. All primaries are copied, but the copy fails if slots are unassigned or
-    migrating. An ACL user needs `+@read`, and in a cluster also `+cluster|slots +command`. Keys outside that
-    user's patterns are skipped. If the server has other databases, the command names them: copy each with its
-    own command. For a private CA and a client certificate, use
+    For a Redis or Valkey cluster, name any node. All primaries are copied, but the copy fails if slots are
+    unassigned or migrating. An ACL user needs `+@read`, and in a cluster also `+cluster|slots +command`. Keys
+    outside that user's patterns are skipped. If the server has other databases, the command names them: copy
+    each with its own command. For a private CA and a client certificate, use
     `rediss://HOST?ssl_ca_certs=ca.pem&ssl_certfile=me.pem&ssl_keyfile=me.key`. With redis-py 7 or later, that
     CA may be an intermediate one.
 
