@@ -123,6 +123,8 @@ REJECTS_LOGIN = "rejects the login"
 
 # The start of the text of a `Code.BUSY` from a replica that has more work than it can do in time.
 OVERLOADED = "overloaded: "
+# The end of that text, before the retry time, if a migration is the cause. Released clients parse it.
+OUTRUNS_MOVE = "is moving, and is written faster than its new group can copy it"
 
 # A payload of `kv.status` that makes the group skip measuring its shards.
 WITHOUT_SIZES = b"without sizes"
@@ -266,6 +268,11 @@ class Rejection:
 def is_over_quota(rejection: Rejection) -> bool:
     """Whether a quota of the caller's user has caused this `Code.BUSY`, to which no context was added yet."""
     return rejection.reason is Reason.TOO_MANY_CONNECTIONS or bool(_USER_QUOTA.match(rejection.text))
+
+
+def is_slowed_by_move(rejection: Rejection) -> bool:
+    """Whether the write throttle has caused this `Code.BUSY`, because a shard's writers outrun its copy."""
+    return rejection.reason is Reason.OVERLOADED and without_retry_after(rejection.text).endswith(OUTRUNS_MOVE)
 
 
 # ---- The table of calls

@@ -91,6 +91,7 @@ class Operation:
         "deadline",
         "failures",
         "frame",
+        "hold_seconds",
         "issued_ms",
         "key",
         "kind",
@@ -141,6 +142,7 @@ class Operation:
         self.failures = 0
         self.reason: str | Rejection = ""  # The reason why the last attempt failed.
         self.cause: WaitCause | None = None  # The kind of that reason, if it is a known one.
+        self.hold_seconds = 0.0  # For a prepare, how long the write throttle wants its caller to wait.
 
     def on_sliced_reply(self) -> None:
         """Called before a read gets its result, if writes may have come between the reads of its frame."""

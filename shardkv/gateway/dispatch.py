@@ -31,6 +31,7 @@ from shardkv.gateway.retry_pacing import Obstacle, RetryPacer
 from shardkv.raft.errors import RaftError
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
+from shardkv.server.throttle import MAX_DEADLINE_SHARE, SHORT_WAIT_SECONDS
 from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, parse_reply, retry_after
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import FIRST_BUSY, NO_SESSION, RANGE_BACK, Limits, SectionReply, Status
@@ -482,7 +483,11 @@ class _Execution:
         # This stays a generator, because `frame_version` reads the values only if there is a transaction.
         all_values = (operation.value for members in frame.sections.values() for operation in members)
         version = frame_version(all_kinds, all_values)
-        return frames.pack_frame(kind, 0, self._issued_ms, sections, version=version)
+        # The write throttle's hold for an unknown deadline would use up too much of a short one.
+        remaining = self._call.remaining
+        is_short_write = is_write and MAX_DEADLINE_SHARE * remaining < SHORT_WAIT_SECONDS
+        remaining_ms = max(1, int(1000 * remaining)) if is_short_write else 0
+        return frames.pack_frame(kind, 0, self._issued_ms, sections, version=version, remaining_ms=remaining_ms)
 
     # ---- Replies
 

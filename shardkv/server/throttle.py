@@ -15,6 +15,9 @@ Its writer then keeps a place in a line, so that retries are admitted in order, 
 
 The held frames share the bucket's rate equally, as in processor sharing. So a cheap frame hardly waits for
 somebody else's bulk load.
+
+A migration holds no vote of two-phase commit, because the transaction's keys would stay locked in all its
+shards. The reply has the time of the hold instead. The clerk unlocks the keys, and then holds its caller.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from zlib import crc32
 
 from shardkv.raft.errors import Busy
 from shardkv.server.service import Service, StatusRequest
+from shardkv.wire.calls import OUTRUNS_MOVE
 from shardkv.wire.kv.frames import FRAME, NO_SESSION, SECTION, FrameHeader
 from shardkv.wire.rpc.held_calls import holding_call
 from shardkv.wire.status import ReplicaStatus, SlowedWrites
@@ -60,7 +64,7 @@ class ThrottleReason(StrEnum):
 REJECTIONS = {
     ThrottleReason.EXPIRY: "keys get TTLs faster than this group can expire them",
     ThrottleReason.COMPACTION: "data arrives faster than this replica can compact it",
-    ThrottleReason.MIGRATION: "shard {shard} is moving, and is written faster than its new group can copy it",
+    ThrottleReason.MIGRATION: "shard {shard} " + OUTRUNS_MOVE,
 }
 
 
@@ -176,7 +180,7 @@ class WriteThrottle(Service):
         for bucket, price in bills:
             if (excess_seconds := bucket.excess_seconds(price, writer)) > 0:
                 raise self._rejection(bucket, excess_seconds)
-        # Retries, gRPC calls and the frames of early clients do not report their remaining time.
+        # Most retries do not report their remaining time, and gRPC calls report it only if it is short.
         max_seconds = MAX_DEADLINE_SHARE * header.remaining_ms / 1000 or SHORT_WAIT_SECONDS
         waits = [(bucket, bucket.begin_wait(price, writer)) for bucket, price in bills]
         return [Hold(bucket, self._now() + min(seconds, max_seconds)) for bucket, seconds in waits]
@@ -199,6 +203,15 @@ class WriteThrottle(Service):
                 async with asyncio.timeout_at(until):
                     await bucket.lifted.wait()
             self.held_seconds[bucket.reason] += self._now() - began
+
+    def delegate(self, hold: Hold) -> float:
+        """Count a hold that the clerk will perform, and return its remaining seconds."""
+        bucket, until = hold
+        seconds = max(0.0, until - self._now())
+        if seconds:
+            self._slowed_until[bucket.reason, bucket.shard] = until
+            self.held_seconds[bucket.reason] += seconds
+        return seconds
 
     def status(self, request: StatusRequest) -> ReplicaStatus:
         oldest = self._now() - REPORT_SECONDS

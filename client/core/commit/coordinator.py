@@ -16,6 +16,9 @@ Deadlocks are avoided by never waiting (no-wait locking). If another transaction
 aborts the attempt. It then waits for its turn at the keys (`turns.py`), with no lock held, and retries
 until the deadline.
 
+If a migration throttles a shard's writers, its vote says how long the caller must wait. The coordinator sends
+the decision at once, so that no key stays locked, and holds only the caller's result or next attempt.
+
 Near the deadline, or if a shard does not reply, the coordinator sends a query-or-abort request: the shard
 reports the part's status, and a part that has not voted yet can never vote afterwards. The caller gets
 OutcomeUnknown only if these queries go unanswered too. The coordinator keeps querying until the servers would
@@ -214,6 +217,7 @@ class Coordinator:
         self._tasks: dict[asyncio.Task[tuple[int, bytes]], tuple[Operation, CommitState]] = {}
         self._resolving: set[Attempt] = set()  # Attempts that are decided, but not yet resolved at all shards.
         self._all_resolved: asyncio.Future[None] | None = None  # `close` waits for it.
+        self._holds: dict[CommitState, asyncio.TimerHandle] = {}  # These timers end the throttle's holds.
         self._is_closing = False
         # Bind the callbacks once, because each lookup of a method creates a new object.
         self._vote_callback = self._on_vote_reply
@@ -328,10 +332,25 @@ class Coordinator:
                 self._owner.time_out_part(request)
         self._loop.call_soon(state.on_deadline)  # The prepares' errors are recorded before this runs.
 
+    def _hold_caller(self, state: CommitState, seconds: float) -> None:
+        """Delay a throttled transaction's result or next attempt, for at most half of its remaining time."""
+        now = self._loop.time()
+        until = now + min(seconds, (state.deadline - now) / 2)
+        if until > max(now, state.held_until) and not self._is_closing:
+            state.held_until = until
+            cancel(self._holds.get(state))
+            self._holds[state] = self._loop.call_at(until, self._end_hold, state)
+
+    def _end_hold(self, state: CommitState) -> None:
+        self._holds.pop(state).cancel()
+        state.end_hold()
+
     async def close(self, timeout: float) -> None:
         """End the undecided transactions, and spend up to `timeout` seconds on resolving the decided ones."""
         self._is_closing = True
         cancel(self._deadline_timer)
+        for state in list(self._holds):
+            self._end_hold(state)
         while self._fast_path:
             state, transaction = self._fast_path.popitem()
             self._start_task(transaction, state, self._commit(transaction, state, is_started=True))
@@ -437,12 +456,14 @@ class Coordinator:
             outcome = self._outcome(state, decision)
             if outcome is not None:
                 return outcome
+            if state.held_until:
+                await asyncio.sleep(state.held_until - self._loop.time())
             # The attempt was aborted, and another may succeed. The only rejection that allows one is a lock.
             if state.attempt.first_rejection():
                 state.reason = KEYS_LOCKED_REASON
                 if await self._wait_for_turn(state, transaction, has_lost=True):
                     continue
-            else:  # A part arrived too late, or at a group that no longer serves its keys.
+            else:  # A part was throttled, or arrived too late, or at a group that no longer serves its keys.
                 self._router.refresh()
             if self._loop.time() + delay >= deadline:
                 break
@@ -620,9 +641,10 @@ class Coordinator:
         key = attempt.participants.spans[0][0]
         prepare = pack_prepare(Prepare(attempt.issued_ms, attempt.participants, part.packed))
         try:
-            _, future = self._send(attempt, first, key, part.kind, prepare, deadline)
+            request, future = self._send(attempt, first, key, part.kind, prepare, deadline)
             try:
                 _, reply = await future
+                self._hold_caller(state, request.hold_seconds)
             except DeadlineExceeded:
                 raise
             except ShardKVError as error:
@@ -855,6 +877,8 @@ class Coordinator:
         # Hot path: runs per part.
         if state.is_decided:
             return
+        if operation.hold_seconds:
+            self._hold_caller(state, operation.hold_seconds)
         error = reply if isinstance(reply, Exception) else None
         if reply == YES_REPLY:
             statuses = state.attempt.statuses
@@ -1087,12 +1111,14 @@ class CommitState:
 
     __slots__ = (
         "_decided",
+        "_held_result",
         "_is_notified",
         "_waiter",
         "attempt",
         "began_at",
         "deadline",
         "give_up_at",
+        "held_until",
         "holds_back_later_calls",
         "is_decided",
         "is_open",
@@ -1108,7 +1134,9 @@ class CommitState:
 
     def __init__(self, waiter: Waiter, deadline: float) -> None:
         self._waiter, self.deadline = waiter, deadline  # Both belong to the caller.
-        self._is_notified = False
+        self._is_notified = False  # This includes a result that is being held.
+        self.held_until = 0.0  # When the write throttle's hold ends, or 0 if there is none.
+        self._held_result: tuple[int, bytes] | None = None
         self.is_decided = False  # Whether the attempt collects no more votes. Its outcome may still be unknown.
         self._decided: asyncio.Future[None] | None = None  # The future exists while a task awaits the decision.
         self.is_open = False  # Whether prepares were sent and the decision is not known yet.
@@ -1188,7 +1216,16 @@ class CommitState:
 
     def _succeed(self, result: tuple[int, bytes]) -> None:
         self._is_notified = True
-        self._waiter.set_result(result)
+        if self.held_until:
+            self._held_result = result
+        else:
+            self._waiter.set_result(result)
+
+    def end_hold(self) -> None:
+        """Give the caller its result, if that has only waited for the write throttle."""
+        result, self._held_result, self.held_until = self._held_result, None, 0.0
+        if result is not None and not self._waiter.done():
+            self._waiter.set_result(result)
 
     def _fail(self, error: Exception) -> None:
         self._is_notified = True

@@ -320,9 +320,11 @@ class Batcher:
         remaining = max(first.deadline, last.deadline) - now
         # A retry reports no timeout, so that its caller ends up with the original reason for the rejection, and
         # not with "too late". A replica without a leader also relies on this to recognize the retry of a stale
-        # read, and serve it.
+        # read, and serve it. But a write that a move has redirected may be throttled, and must not be held for
+        # longer than its caller waits.
         timeout_ms = 0
-        if not first.failures and not last.failures:
+        is_redirected_write = first.cause is WaitCause.MOVE and self._kind == frames.WRITE
+        if is_redirected_write or not (first.failures or last.failures):
             timeout_seconds = min(remaining - flow.min_rtt, options.max_reported_timeout_seconds)
             timeout_ms = max(1, int(1000 * timeout_seconds))
 

@@ -34,6 +34,7 @@ from shardkv.client.errors import (
     PermissionDenied,
     ShardKVError,
     TransactionTooLarge,
+    Unavailable,
     busy_error,
     error_for_status,
     with_reason,
@@ -47,6 +48,7 @@ from shardkv.wire.calls import (
     Unreachable,
     busy_text,
     is_over_quota,
+    is_slowed_by_move,
     parse_reply,
 )
 from shardkv.wire.kv import frames
@@ -62,7 +64,7 @@ from shardkv.wire.kv.frames import (
     busy_seconds,
 )
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
-from shardkv.wire.kv.transactions import MAX_SHARD_BYTES
+from shardkv.wire.kv.transactions import MAX_SHARD_BYTES, PREPARES, TWO_PHASE_KINDS
 from shardkv.wire.rpc.retries import describe_redirect
 from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
@@ -322,6 +324,10 @@ class ReplyHandler:
                 )
             case Code.BUSY:
                 self._flow.on_busy()
+                if is_slowed_by_move(rejection) and operations[0].kind in TWO_PHASE_KINDS:
+                    operations = self._fail_prepares(operations, rejection)
+                    if not operations:
+                        return
                 self._slot_hold_seconds = self._seconds_to_hold_slot(operations, rejection.retry_after)
                 with_address = replace(rejection, text=f"{address}: {code.name} {text}")
                 self._retry_when_free(operations, with_address, _cause_of_busy(rejection))
@@ -342,6 +348,20 @@ class ReplyHandler:
                     outcome_unknown=code is Code.STOPPED,
                     cause=WaitCause.NO_LEADER,
                 )
+
+    def _fail_prepares(self, operations: tuple[Operation, ...], rejection: Rejection) -> tuple[Operation, ...]:
+        """Fail the prepares that were never applied, and return the other operations.
+
+        Their transactions then wait for the next attempt with no key locked.
+        """
+        others = []
+        for operation in operations:
+            if operation.kind in PREPARES and not operation.outcome_unknown:
+                operation.sent, operation.hold_seconds = False, rejection.retry_after
+                self._operations.fail(operation, Unavailable(rejection.text))
+            else:
+                others.append(operation)
+        return tuple(others)
 
     def _on_group_unavailable(self, operations: Sequence[Operation], is_unreachable: bool) -> None:
         """Drop the redirects to a group that did not serve these operations, and refresh the shard map.
@@ -381,6 +401,9 @@ class ReplyHandler:
         self._flow.completed += len(members)
         if reply.addresses:  # A served section has them only if they are `frames.SLOWED`.
             self._clerk.on_slowed(shard)
+            hold_seconds = frames.hold_seconds_of(reply)
+            for operation in members:
+                operation.hold_seconds = hold_seconds
         if max(reply.statuses) <= LAST_RESULT:  # The fast path: every operation has a result.
             self.last_served_at = self._flow.last_reply_at
             self._operations.complete(members, reply.statuses, reply.values)

@@ -10,6 +10,7 @@ backpressure to whole frames (`backpressure.py`). Small frames of different call
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import partial
 
 from shardkv.raft.errors import Busy
@@ -23,7 +24,7 @@ from shardkv.server.migration.catch_up import CatchUpMeter
 from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.space import FullQuorumDetector
-from shardkv.server.throttle import WriteThrottle
+from shardkv.server.throttle import Hold, WriteThrottle
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.backpressure import LATE_SECONDS, Outcome, WriteBacklog
 from shardkv.server.writes.compaction_throttle import CompactionMeter
@@ -36,7 +37,7 @@ from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.causality import HAS_TIME, unpack_seen_time, with_log_time
 from shardkv.wire.kv.frames import FrameHeader, Limits, MalformedFrame
-from shardkv.wire.kv.transactions import only_queries_status
+from shardkv.wire.kv.transactions import PREPARES, only_queries_status
 
 # The reasons that keep a frame from entering the log unchanged. They are bits of a plain integer, because
 # `enum.Flag` is too slow for the hot path.
@@ -47,6 +48,8 @@ FULL_QUORUM = 8  # So many disks are full that nothing can commit.
 BACKLOG = 16  # Writes have queued too long for a while, or slow syncs have let too much work accumulate.
 TOO_LATE = 32  # The frame would miss its callers' deadline.
 GUARDED = 64  # A transaction has reserved keys. The frame may have to wait, and so must not be merged.
+
+PREPARE_PATTERN = re.compile(b"[%b]" % re.escape(bytes(PREPARES)))
 
 
 class WritePath(Service):
@@ -196,11 +199,21 @@ class WritePath(Service):
             reply = await batched
         else:
             reply = await self._commit(frame, header)
+        return await self._hold(frame, reply, holds)
+
+    async def _hold(self, frame: bytes, reply: bytes, holds: list[Hold]) -> bytes:
+        """Return the reply to a throttled frame once its holds have ended, or are left to the clerk."""
+        moves = {hold.bucket.shard: hold for hold in holds if hold.bucket.shard}
+        clerk_seconds = 0.0
+        if moves and frames.has_kind(frame, PREPARE_PATTERN):
+            clerk_seconds = max(map(self.throttle.delegate, moves.values()))
+            holds = [hold for hold in holds if not hold.bucket.shard]
         await self.throttle.hold_reply(holds)
-        if slowed := {hold.bucket.shard for hold in holds if hold.bucket.shard}:
-            # The clerk then sends the writes to these shards in frames of their own.
-            return frames.with_slowed_sections(reply, [shard in slowed for shard in frames.shards_of(frame)])
-        return reply
+        if not moves:
+            return reply
+        # The clerk then sends the writes to these shards in frames of their own.
+        are_slowed = [shard in moves for shard in frames.shards_of(frame)]
+        return frames.with_slowed_sections(reply, are_slowed, clerk_seconds)
 
     async def _commit_batch(self, frame: bytes, header: FrameHeader) -> bytes:
         """Propose a merged frame, whose small frames were admitted when they arrived."""

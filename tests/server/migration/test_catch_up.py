@@ -118,3 +118,10 @@ def test_a_reply_marks_only_the_served_sections_of_slowed_shards():
     assert [section.addresses for section in sections] == [("g2:1",), ("slowed",), ()]
     assert [section.values for section in sections] == [[], [b"a", b"bc"], [b"a", b"bc"]]
     assert (clock_ms, frames.base_latency_of(sections)) == (7, 0.25)
+
+
+@pytest.mark.parametrize("seconds", [0.0, 1.25])
+def test_a_slowed_section_carries_the_hold_that_is_left_to_the_clerk(seconds):
+    reply = frames.pack_reply(7, [frames.pack_results(bytes(1), [b"a"])])
+    _, (section,) = frames.unpack_reply(frames.with_slowed_sections(reply, [True], seconds))
+    assert (frames.hold_seconds_of(section), section.values) == (seconds, [b"a"])

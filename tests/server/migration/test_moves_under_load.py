@@ -8,14 +8,16 @@ from dataclasses import replace
 import pytest
 
 from shardkv.client.core.requests import DEFAULT_TIMEOUT
+from shardkv.client.core.transport import replies
 from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.raft.protocol.space import Space
 from shardkv.server.migration.service import MigrationService
 from shardkv.server.migration.source import start_of
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardkv_pb2 import PullRequest
+from shardkv.shardkv_pb2 import PullRequest, PutRequest
 from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Code, reject
+from tests.gateway.grpc_world import FrontEnd, service_at
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
 from tests.sim.cluster.hosts import service_of
@@ -28,6 +30,7 @@ from tests.sim.scenarios.outrunning import (
     Load,
     Move,
     Writer,
+    cross_group_transaction,
     large_put,
     probe,
     put_batch,
@@ -238,6 +241,74 @@ def test_a_clerk_does_not_let_its_slowed_writes_hold_up_those_to_other_shards():
         await load.stop()
         await other_shard.stop()
         assert other_shard.longest_call(since) < 0.05 < 1 < load.longest_call(since)
+
+    with_move(scenario)
+
+
+@pytest.mark.parametrize(("callers", "is_rejected"), [(16, False), (48, True)])
+def test_slowed_transactions_keep_no_key_of_another_shard_locked(callers, is_rejected):
+    async def scenario(world: World, move: Move):
+        await move.begin()
+        load = Load(world).start(Writer(cross_group_transaction, callers, interval=callers / 60))
+        reads = probe(world, lambda clerk: clerk.multi_get([b"z/%d" % n for n in range(callers)]))
+        await eventually(move.is_slowing)
+        await asyncio.sleep(4)
+        await load.stop()
+        await reads.stop()
+        assert reads.longest_call() < 0.25 < 1 < load.longest_call()
+        assert bool((await world.leader(1)).group.throttle.rejections["migration"]) == is_rejected
+
+    with_move(scenario)
+
+
+def test_a_move_ends_although_clerks_ignore_the_holds_of_their_transactions(monkeypatch):
+    """The clerks of 0.18 do that."""
+    monkeypatch.setattr(replies.frames, "hold_seconds_of", lambda reply: 0.0)
+    monkeypatch.setattr(replies, "is_slowed_by_move", lambda rejection: False)
+
+    async def scenario(world: World, move: Move):
+        await move.begin()
+        load = Load(world).start(WRITERS["cross-group transactions"])
+        await move.end(timeout=30)
+        await load.stop()
+
+    with_move(scenario)
+
+
+def test_a_held_write_gets_its_result_before_its_deadline_and_when_its_clerk_closes():
+    async def scenario(world: World, move: Move):
+        await move.begin()
+        load = Load(world).start(Writer(large_put, callers=16, interval=0.4))
+        await eventually(move.is_slowing)
+        await asyncio.sleep(2)
+        for write in cross_group_transaction, large_put:
+            began = world_time()
+            await write(world.clerk(timeout=0.4), 0, 0)  # A new clerk is redirected first.
+            assert world_time() - began > 0.1, "it was slowed"
+        clerk, reader = world.clerk(), world.clerk()
+        commit = asyncio.ensure_future(cross_group_transaction(clerk, 1, 0))
+        while not await reader.get(b"z/1"):
+            await asyncio.sleep(0.02)
+        await asyncio.sleep(0.1)
+        assert not commit.done()
+        await clerk.close()
+        await asyncio.wait_for(commit, 0.01)
+        await load.stop()
+
+    with_move(scenario)
+
+
+def test_a_slowed_grpc_write_gets_its_result_before_a_short_deadline():
+    async def scenario(world: World, move: Move):
+        await move.begin()
+        load = Load(world).start(Writer(large_put, callers=16, interval=0.4))
+        await eventually(move.is_slowing)
+        await asyncio.sleep(2)
+        for gid in 1, 2:  # The second one forwards the call.
+            service, began = service_at(world, (await world.leader(gid)).group), world_time()
+            await FrontEnd(service).call("Put", PutRequest(key=b"a/grpc", value=LARGE_VALUE), seconds=0.3)
+            assert world_time() - began > 0.1, "it was slowed"
+        await load.stop()
 
     with_move(scenario)
 
