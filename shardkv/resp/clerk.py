@@ -10,6 +10,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Any, TypeVar, assert_never, cast
@@ -29,6 +30,7 @@ from shardkv.client.errors import (
     BadRequest,
     DeadlineExceeded,
     OutcomeUnknown,
+    PermissionDenied,
     ShardKVError,
     TransactionTooLarge,
 )
@@ -60,6 +62,7 @@ from shardkv.resp.work import (
 )
 from shardkv.wire.kv.entries import FOR_WATCH, WireEntry, split_position, unpack_entry
 from shardkv.wire.kv.frames import DELETE, GET, PUT, TTL, Status
+from shardkv.wire.kv.separate_writes import ALONE, strip_marks
 from shardkv.wire.kv.transactions import (
     MAX_KEYS,
     MAX_PART_KEYS,
@@ -78,6 +81,7 @@ MAX_READS_IN_FLIGHT = 1024  # One command has at most this many reads in flight.
 SNAPSHOT_READ_KEYS = 64  # An MGET checks its `ReadBudget` after reading this many keys from a snapshot.
 ARGUMENT_OVERHEAD_BYTES = 64  # An upper bound on the bytes that a TTL and other arguments add to a value.
 WITHDRAWAL_RETRY_SECONDS = 0.02  # A commit can be withdrawn only between two attempts, so the proxy polls.
+LEVEL_RETRY_SECONDS = 5.0  # After a group has rejected separate writes, none are sent for this long.
 TOO_LATE = "its timeout has passed while it waited for earlier commands, or had conflicts with other writes"
 
 
@@ -90,6 +94,7 @@ class ProxyClerk(LoginClerk):
         self._queues = KeyQueues(self)
         self.blocked_keys = BlockedKeys(lambda body: self._internals.transact(body, self.timeout))
         self.batched_commands = 0  # The commands in the running mixed batches of all connections.
+        self._merges_until = -inf
         self.contended: dict[bytes, asyncio.Event] = {}
         """Keys at which a transaction has had a conflict, each with an event for the end of that transaction.
 
@@ -216,8 +221,12 @@ class ProxyClerk(LoginClerk):
                 return await self.run_optimistically(works, expected, conditions=conditions)
         return await self.run_optimistically(works, expected)
 
-    async def commit_blind(self, writes: Sequence[Step], expected: Expected) -> list[Reply] | None:
+    async def commit_blind(
+        self, writes: Sequence[Step], expected: Expected, are_separate: bool = False
+    ) -> list[Reply] | None:
         """Commit the writes without reading first. Returns None if an expectation does not hold.
+
+        With `are_separate`, each write is a command of its own.
 
         Raises InSeveralGroups if they do not fit into one operation, or if their replies depend on the stored
         values and no single group can report those. Nothing was done then.
@@ -226,7 +235,8 @@ class ProxyClerk(LoginClerk):
             raise InSeveralGroups("the writes do not fit into one operation")
         for step in writes:
             self.check(step)
-        body = Body(tuple(expected), (), tuple([step[:3] for step in writes]))
+        mark = ALONE if are_separate else 0
+        body = Body(tuple(expected), (), tuple([(step[0] | mark, step[1], step[2]) for step in writes]))
         if body.size > self._internals.limits.value_bytes:
             raise InSeveralGroups("the writes do not fit into one operation")
         await self._yield_to_transactions(writes)
@@ -273,7 +283,7 @@ class ProxyClerk(LoginClerk):
             if probing is not None and executor.written_keys() and (error := await probing) is not None:
                 raise error
             self._current_deadline().reserve_replies(executor.reply_bytes)
-            await executor.flush()
+            executor.flush()
             return replies
 
         try:
@@ -368,10 +378,33 @@ class ProxyClerk(LoginClerk):
         await self._read_each([(TTL, key, FOR_WATCH, READ_TRAFFIC, partial(on_result, key)) for key in keys])
         return found
 
-    # ---- Blocked commits
+    # ---- Sending commits
 
     async def send_write(self, make_operation: OperationFactory, timeout: float | None) -> tuple[int, bytes]:
-        """All commits pass through here. Raises KeysBlocked if one of several keys blocks a commit for long."""
+        """All commits pass through here.
+
+        A group below `Feature.SEPARATE_WRITES` takes separate writes for malformed, and denies those to a user
+        with prefixes. They are then merged into one transaction. Delete in 0.20.
+        """
+        body = make_operation.args[0] if isinstance(make_operation, partial) else None
+        if not (isinstance(make_operation, partial) and isinstance(body, Body) and body.has_marks):
+            return await self._send_or_withdraw(make_operation, timeout)
+        clock, deadline = self._internals.clerk_core.loop.time, self._internals.deadline(timeout)
+        is_known = clock() < self._merges_until
+        if not is_known:
+            with suppress(BadRequest, PermissionDenied):
+                return await self._send_or_withdraw(make_operation, timeout)
+        merged = replace(body, writes=strip_marks(body.writes)[0])
+        make_merged = partial(make_operation.func, merged, **make_operation.keywords)
+        result = await self._send_or_withdraw(make_merged, self._internals.remaining(deadline))
+        if not is_known:
+            self._merges_until = clock() + LEVEL_RETRY_SECONDS
+        return result
+
+    async def _send_or_withdraw(
+        self, make_operation: OperationFactory, timeout: float | None
+    ) -> tuple[int, bytes]:
+        """Raises KeysBlocked if one of several keys blocks a commit for long."""
         core, timer = self._internals.clerk_core, None
         short_wait = SHORT_WAIT_SHARE * self.timeout
 

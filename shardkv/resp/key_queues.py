@@ -3,7 +3,8 @@
 Optimistic transactions on one key commit one at a time, each after its own round trips. So a command that finds
 another transaction of its login at its key waits in that key's queue. A worker executes the waiting commands in
 their order of arrival, on one write buffer, and commits them together. The commit validates all reads, so the
-commands take effect at its instant, in that order. If its outcome is unknown, so is that of each command.
+commands take effect at its instant, in that order, each with its own watch events. If its outcome is unknown,
+so is that of each command.
 
 One command must not make the others fail:
 
@@ -201,7 +202,7 @@ class KeyQueue:
             if may_grow and has_all and executor.has_writes:
                 later = [command for command in self._next_commands() if command not in outcomes]
                 await self._execute(takewhile(self._has_readable_keys, later), executor, outcomes)
-            await executor.flush()
+            executor.flush()
             check_commit()
             tx.check_commit = check_commit
             for command in outcomes:

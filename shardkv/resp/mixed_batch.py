@@ -137,7 +137,7 @@ class MixedBatches:
                 self.paused_commands = len(outcomes) + PAUSE_COMMANDS
             has_writes = executor.has_writes
             await clerk.check_unread_groups(executor.written_keys(), executor.read_keys())
-            await executor.flush()
+            executor.flush()
 
         command_count = sum(len(unit.commands) for unit in units)
         clerk.batched_commands += command_count

@@ -78,7 +78,7 @@ class Run:
             try:
                 absent = [(step[1], None) for step in batch if _kind_of(step) == CAS_OP]
                 replies = await self._clerk.commit_blind(
-                    list(map(_unconditional, batch)) if absent else batch, absent
+                    list(map(_unconditional, batch)) if absent else batch, absent, are_separate=True
                 )
                 if replies is not None:
                     return [*replies]

@@ -1,11 +1,13 @@
 """Runs commands inside an optimistic transaction. Each command sees the writes of the commands before it.
 
-Writes are buffered, and each key gets one write at the end. So the cost of a transaction depends on how many
-keys it has, not on how many commands. A key is read only if a reply depends on it.
+Writes are buffered. A command, which may be a whole MULTI, gives each of its keys one write. Several
+independent commands are committed as separate writes (`wire/kv/separate_writes.py`), so watches and the change
+log see each of them. A key is read only if a reply depends on it.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, assert_never
@@ -22,7 +24,7 @@ from shardkv.client.errors import (
     error_for_status,
 )
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
-from shardkv.client.txn.buffer import add_write, put_keeping_ttl
+from shardkv.client.txn.buffer import add_write
 from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, CommandError, Encoded, Reply
 from shardkv.resp.work import (
     ABSENT,
@@ -38,19 +40,19 @@ from shardkv.resp.work import (
 )
 from shardkv.wire.kv.effects import apply_write
 from shardkv.wire.kv.frames import (
+    APPEND,
     CAS_OP,
+    DELETE,
     EXPIRE,
     GET,
-    MAX_COUNTER,
-    MIN_COUNTER,
     PUT,
     TTL,
     WITH_TTL,
     Limits,
     Status,
-    parse_number,
     unpack_cas,
 )
+from shardkv.wire.kv.separate_writes import Write, mark_members
 from shardkv.wire.kv.transactions import MAX_PART_KEYS, MAX_PARTS, PUT_KEEP_TTL, Body, without_ttl
 from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, unpack_with_ttl
 from shardkv.wire.kv.versions import expected_position, fingerprint_of_version
@@ -58,6 +60,8 @@ from shardkv.wire.kv.versions import expected_position, fingerprint_of_version
 MAX_OPERATIONS = MAX_PARTS * MAX_PART_KEYS  # The reads and writes that the servers accept in one transaction.
 # A transaction of many commands takes no further one once it writes this much, or has such large replies.
 MAX_WRITTEN_BYTES, MAX_SHARED_REPLY_BYTES = 4 << 20, 64 << 20
+# The same holds for so many writes, and for so many to one key, which must all fit into one participant.
+MAX_SHARED_WRITES, MAX_WRITES_OF_KEY = MAX_OPERATIONS // 4, MAX_PART_KEYS - 4
 # The errors that a command's own arguments, or the values that it finds, can cause.
 OWN_ERRORS = (CommandError, CounterOverflow, KeyTooLarge, NotANumber, ValueTooLarge)
 
@@ -72,8 +76,13 @@ class ProxyTransaction(AsyncTransaction):
     """If set, it replaces the deadline of `end_by` for a commit that writes, once that has had its turn."""
     check_commit: Callable[[], None] | None = None
     """It runs after a wait for a turn to commit, and may raise an error instead."""
-    transient_keys: Sequence[bytes] = ()
-    """The keys that it has put and then deleted. Their groups must see both, or WATCH would miss them."""
+    _writes: Sequence[Write] = ()
+
+    def set_writes(self, writes: Sequence[Write]) -> None:
+        """Commit exactly these writes. The buffer would reorder and merge them, so it learns only the keys."""
+        self._writes = writes
+        for key in dict.fromkeys([key for _, key, _ in writes]):
+            add_write(self, PUT, b"", key)
 
     def take_no_turns(self) -> None:
         """Do not queue at contended keys, nor make other transactions queue there."""
@@ -104,14 +113,14 @@ class ProxyTransaction(AsyncTransaction):
 
     def _checked_body(self) -> Body:
         """Allow twice the native number of operations, because a Redis write may also have to read its key."""
-        body, max_bytes = self._buffer.body(), MAX_SIZE_IN_VALUES * self._clerk._limits.value_bytes
+        body = replace(self._buffer.body(), writes=tuple(self._writes))
+        max_bytes = MAX_SIZE_IN_VALUES * self._clerk._limits.value_bytes
         if body.count > MAX_OPERATIONS or body.size > max_bytes:
             raise TransactionTooLarge(
                 f"the transaction has {body.count} reads and writes of keys with {body.size} bytes, "
                 f"but the limits are {MAX_OPERATIONS} and {max_bytes} bytes"
             )
-        puts = [(PUT, key, b"") for key in self.transient_keys]
-        return replace(body, writes=(*puts, *body.writes)) if puts else body
+        return body
 
     def has_read(self, expected: Expected) -> bool:
         """Whether the transaction has read these keys, and found what is expected. This ignores touches."""
@@ -188,12 +197,12 @@ def _accesses(work: TransactionalWork) -> list[tuple[bytes, int]]:
 
 
 class BufferedWrite(NamedTuple):
-    """The final write to one key."""
+    """A command's final write to one key."""
 
     value: bytes | None  # None deletes the key.
     ttl_ms: int | None  # None leaves the deadline unchanged.
     changes_value: bool = True
-    follows_put: bool = False  # Whether this deletes a value that the transaction itself has written.
+    follows_put: bool = False  # Whether this deletes a value that the command itself has written.
 
 
 class BufferedExecutor:
@@ -201,19 +210,28 @@ class BufferedExecutor:
 
     def __init__(self, tx: ProxyTransaction, limits: Limits) -> None:
         self._tx, self._limits = tx, limits
-        self._writes: dict[bytes, BufferedWrite] = {}
+        self._writes: dict[bytes, BufferedWrite] = {}  # Those of the current command.
+        # The writes of each earlier command that has any, their number for each key, and what they have left.
+        self._members: list[list[Write]] = []
+        self._write_counts = Counter[bytes]()
+        self._write_count = self._max_writes_of_key = 0
+        self._earlier_values: dict[bytes, bytes | None] = {}
+        self._earlier_left_ms: dict[bytes, int] = {}
         # What the cluster has. The transaction remembers it too, but a call of it costs more than a command.
         self._stored_values: dict[bytes, bytes | None] = {}
         self._stored_left_ms: dict[bytes, int] = {}
-        # The earlier write of each key that the current command has written, or None if there was none.
-        self._undo: dict[bytes, BufferedWrite | None] = {}
         self.read_bytes = self.written_bytes = self.reply_bytes = self.command_count = 0
         self._earlier_reply_bytes = 0  # The part of `reply_bytes` that belongs to earlier commands.
 
     @property
     def fullness(self) -> float:
         """The used share of what a transaction of many commands may write or reply."""
-        return max(self.written_bytes / MAX_WRITTEN_BYTES, self.reply_bytes / MAX_SHARED_REPLY_BYTES)
+        return max(
+            self.written_bytes / MAX_WRITTEN_BYTES,
+            self.reply_bytes / MAX_SHARED_REPLY_BYTES,
+            self._write_count / MAX_SHARED_WRITES,
+            self._max_writes_of_key / MAX_WRITES_OF_KEY,
+        )
 
     def read_keys(self) -> Collection[bytes]:
         return self._stored_values.keys()
@@ -235,15 +253,18 @@ class BufferedExecutor:
         write = self._writes.get(key)
         if write is not None:
             return write.value
-        return await self._stored_value(key)
-
-    async def _stored_value(self, key: bytes) -> bytes | None:
-        return self._stored_values[key] if key in self._stored_values else await self._tx.get(key)
+        if key in self._earlier_values:
+            return self._earlier_values[key]
+        if key not in self._stored_values:
+            self._stored_values[key] = await self._tx.get(key)
+        return self._stored_values[key]
 
     async def left_ms(self, key: bytes) -> int:
         write = self._writes.get(key)
         if write is not None and write.ttl_ms is not None:
             return ABSENT if write.value is None else write.ttl_ms or NO_TTL
+        if key in self._earlier_left_ms:
+            return self._earlier_left_ms[key]
         if key not in self._stored_left_ms:
             self._stored_left_ms[key] = _left_ms_of(await self._tx.get_entry(key))
         return self._stored_left_ms[key]
@@ -252,7 +273,7 @@ class BufferedExecutor:
         await self._apply(PUT_KEEP_TTL, key, value)
 
     def written_keys(self) -> list[bytes]:
-        return list(self._writes)
+        return [*self._write_counts, *self._writes]
 
     def check_value_size(self, size: int) -> None:
         if size > self._limits.value_bytes:
@@ -269,7 +290,6 @@ class BufferedExecutor:
             self._write(key, value, ttl_ms)
         elif value is not None:
             previous = self._writes.get(key)
-            self._undo.setdefault(key, previous)
             self._writes[key] = BufferedWrite(value, ttl_ms, previous is not None and previous.changes_value)
         return result
 
@@ -278,7 +298,6 @@ class BufferedExecutor:
         self.check_value_size(size)
         self.written_bytes += size - len((previous and previous.value) or b"")
         _check_size(self.written_bytes)
-        self._undo.setdefault(key, previous)
         if previous is None:
             self._writes[key] = BufferedWrite(value, ttl_ms)
         else:
@@ -330,21 +349,18 @@ class BufferedExecutor:
         `reserve_replies` gets the size of their replies, and may raise an error too.
         """
         written_bytes, self._earlier_reply_bytes = self.written_bytes, self.reply_bytes
-        self._undo.clear()
         self.command_count += 1
         try:
             replies = [await self.do_work(work) for work in works]
             if reserve_replies is not None:
                 reserve_replies(self.reply_bytes - self._earlier_reply_bytes)
-            return replies
         except Exception:
-            for key, write in self._undo.items():
-                if write is None:
-                    del self._writes[key]
-                else:
-                    self._writes[key] = write
+            self._writes.clear()
             self.written_bytes, self.reply_bytes = written_bytes, self._earlier_reply_bytes
             raise
+        if self._writes:
+            self._end_command()
+        return replies
 
     def _counted(self, reply: Reply) -> Reply:
         if isinstance(reply, bytes | Encoded):
@@ -354,40 +370,43 @@ class BufferedExecutor:
 
     @property
     def has_writes(self) -> bool:
-        return any(self._is_needed(key, write) for key, write in self._writes.items())
+        """Whether a command that has ended has written anything."""
+        return bool(self._members)
 
-    def _is_needed(self, key: bytes, write: BufferedWrite) -> bool:
-        """The deletion of an absent key is left out, because its group might count it as a touch."""
-        return write.value is not None or write.follows_put or self._stored_values.get(key, b"") is not None
+    def flush(self) -> None:
+        """Pass the writes of all commands to the transaction."""
+        self._end_command()
+        self._tx.set_writes(self._members[0] if len(self._members) == 1 else mark_members(self._members))
 
-    async def flush(self) -> None:
-        """Pass the buffered writes to the transaction."""
-        self._tx.transient_keys = [key for key, write in self._writes.items() if write.follows_put]
+    def _end_command(self) -> None:  # Hot path: runs per command.
+        member: list[Write] = []
         for key, write in self._writes.items():
-            if write.value is None:
-                if self._is_needed(key, write):
-                    self._tx.delete(key)
-            elif write.ttl_ms is None:
-                await self._put_keeping_deadline(key, write.value)
-            else:
-                step = put(key, write.value, write.ttl_ms) if write.changes_value else expire(key, write.ttl_ms)
-                add_write(self._tx, step[0], step[2], key)
+            if operations := self._operations_for(key, write):
+                member += operations
+                self._write_counts[key] += len(operations)
+                self._max_writes_of_key = max(self._max_writes_of_key, self._write_counts[key])
+            self._earlier_values[key] = write.value
+            if write.ttl_ms is not None:
+                self._earlier_left_ms[key] = ABSENT if write.value is None else write.ttl_ms or NO_TTL
+        self._writes.clear()
+        if member:
+            self._members.append(member)
+            self._write_count += len(member)
 
-    async def _put_keeping_deadline(self, key: bytes, value: bytes) -> None:
-        """Write a value, and leave the key's deadline unchanged.
-
-        This prefers an increment or an append, which need no read of the TTL and work on groups of every
-        version.
-        """
-        before = await self._stored_value(key) or b""
-        old, new = parse_number(before), parse_number(value)
-        if old is not None and new is not None and MIN_COUNTER <= new - old <= MAX_COUNTER:
-            self._tx.add(key, new - old)
-        elif value.startswith(before):
-            self._tx.append(key, value[len(before) :])
-        else:
-            await self._tx.get_entry(key)
-            put_keeping_ttl(self._tx, key, value)
+    def _operations_for(self, key: bytes, write: BufferedWrite) -> list[Write]:
+        # A key that was not read counts as present.
+        before = self._earlier_values.get(key, self._stored_values.get(key, b""))
+        if write.follows_put:  # The group must see both, or WATCH would miss them.
+            return [(PUT, key, b""), (DELETE, key, b"")]
+        if write.value is None:  # The deletion of an absent key is left out, because it might count as a touch.
+            return [] if before is None else [(DELETE, key, b"")]
+        if write.ttl_ms is not None:
+            step = put(key, write.value, write.ttl_ms) if write.changes_value else expire(key, write.ttl_ms)
+            return [step[:3]]
+        # The deadline stays, so the key has been read and exists. An append is smaller than the whole value.
+        if before is not None and write.value.startswith(before):
+            return [(APPEND, key, write.value[len(before) :])]
+        return [(PUT_KEEP_TTL, key, write.value)]
 
 
 def _left_ms_of(entry: Entry | None) -> int:

@@ -9,6 +9,8 @@ A cross-group transaction is announced by each participant that writes a retaine
 last announcement is its time. The rows of its changes cannot serve for that, because each group applies them
 whenever it learns the decision. The keys are locked from the vote until then, so this time keeps the order of
 each key's changes.
+
+Separate writes (`wire/kv/separate_writes.py`) are recorded as if each member had been committed by itself.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from shardkv.state.expiry import Expiry
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.state.values import ValueBatch
+from shardkv.wire.kv.separate_writes import Write, span_of_label, strip_marks
 from shardkv.wire.kv.transactions import ParticipantList
 from shardkv.wire.kv.ttl import NO_EXPIRY
 from shardkv.wire.kv.watches import Span
@@ -79,6 +82,11 @@ class DetailRecorder:
         starts, ends = zip(_span_of(keys), *spans, strict=True)
         end = max(ends) if all(ends) else b""  # An empty end is open.
         self._current_row().announce(_id_of(session, participants.first), min(starts), end)
+
+    def record_member_votes(self, session: bytes, first_number: int, steps: Iterable[Write]) -> None:
+        pairs = zip(*strip_marks(steps), strict=True)
+        for label in dict.fromkeys(label for (_, key, _), label in pairs if key.startswith(self._prefixes)):
+            self._current_row().announce(_id_of(session + label, first_number), *span_of_label(label))
 
     @contextmanager
     def cross_group(self, session: bytes, first_number: int, keys: Collection[bytes]) -> Iterator[None]:

@@ -6,10 +6,11 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.resp import key_queues, transaction
+from shardkv.resp import transaction
 from shardkv.resp.commands import scripts
 from shardkv.resp.dispatch import work_of
 from shardkv.resp.multi import KEPT_WORK_BYTES
+from shardkv.resp.transaction import MAX_WRITES_OF_KEY
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.raw_client import encode_commands
@@ -105,7 +106,7 @@ async def test_a_lone_command_takes_one_read_and_one_commit(world):
 @in_world(**ONE_GROUP)
 async def test_commands_take_effect_in_their_order_of_arrival(world):
     proxy = await start_proxy(world)
-    commits, count = record_commits(proxy), 1 + key_queues.MAX_COMMANDS + 1
+    commits, count = record_commits(proxy), 1 + MAX_WRITES_OF_KEY + 1
     replies = await at_once(proxy, [[["GETSET", "a", number + 1]] for number in range(count)])
     assert replies == [b"%d" % number for number in range(count)]
     assert len(commits) == 3
@@ -120,7 +121,11 @@ async def test_commands_with_keys_of_their_own_share_commits_up_to_a_limit(world
     requests = [multi(*ADD, *(["GETSET", f"{number}-{key}", 1] for key in "abc")) for number in range(400)]
     replies = await at_once(proxy, requests)
     assert replies == [[b"%d" % (number + 1), None, None, None] for number in range(400)]
-    assert [len(body.writes) for body in commits] == [4, key_queues.MAX_SHARED_KEYS, 175]
+    assert [len(body.keys) for body in commits] == [
+        4,
+        1 + 3 * MAX_WRITES_OF_KEY,
+        1 + 3 * (399 - MAX_WRITES_OF_KEY),
+    ]
 
 
 @in_world(**ONE_GROUP)
@@ -244,7 +249,7 @@ def test_a_transaction_takes_no_further_command_once_it_is_large(monkeypatch):
         proxy = await start_proxy(world)
         commits = record_commits(proxy)
         await at_once(proxy, [multi(*ADD, ["SET", f"b{number}", bytes(100)]) for number in range(6)])
-        assert [len(body.writes) - 1 for body in commits] == [1, 2, 2, 1]
+        assert [len(body.keys) - 1 for body in commits] == [1, 2, 2, 1]
 
     scenario()
 

@@ -22,7 +22,7 @@ a distinct length, so it matches no value at a group that cannot validate deadli
 names the key's version instead of its value (`versions.py`).
 
 A *full* body may also contain writes with TTLs (`ttl.py`). The kind of the enclosing operation marks a body as
-full.
+full. A body may also consist of *separate* writes (`separate_writes.py`).
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ from shardkv.wire.kv.frames import (
     unpack_fields,
     unpack_sections,
 )
+from shardkv.wire.kv.separate_writes import ALONE, LABELLED, MARKS, strip_marks
 from shardkv.wire.kv.ttl import unpack_ttl, unpack_with_ttl
 
 # The numbers of expectations, ranges and writes.
@@ -62,8 +63,10 @@ HEADER = struct.Struct("<HHH")
 BASIC_WRITE_KINDS = frozenset((PUT, APPEND, DELETE, INCR))
 # A put that leaves the key's deadline unchanged. It exists only in bodies, from feature level 3 on.
 PUT_KEEP_TTL = 128
-# The kinds of write that only a full body may contain.
-TTL_WRITE_KINDS = frozenset((WITH_TTL, EXPIRE, PUT_KEEP_TTL))
+# The kinds of write that only a full body may contain, also with the marks of separate writes.
+TTL_WRITE_KINDS = frozenset(
+    kind | mark for kind in (WITH_TTL, EXPIRE, PUT_KEEP_TTL) for mark in (0, ALONE, LABELLED)
+)
 FULL_BODY_KINDS = frozenset((TRANSACT_FULL, PREPARE_FULL))  # The kinds of operation whose body is full.
 # The longest value that is its own fingerprint. For longer values, comparing digests is cheaper.
 MAX_INLINE_VALUE_BYTES = 256
@@ -95,6 +98,13 @@ class Body:
     # Each item is (start, end, fingerprint of its pairs). An empty end is unbounded.
     ranges: tuple[tuple[bytes, bytes, bytes], ...] = ()
     writes: tuple[tuple[int, bytes, bytes], ...] = ()  # Each item is (kind, key, value).
+    # The label of each write, if they are separate. Only `unpack` sets this: a clerk's writes keep their marks.
+    labels: tuple[bytes, ...] = ()
+
+    @property
+    def has_marks(self) -> bool:
+        """Whether a clerk's body consists of separate writes."""
+        return bool(self.writes and self.writes[0][0] & MARKS)
 
     @property
     def keys(self) -> list[bytes]:
@@ -232,18 +242,19 @@ def unpack(data: bytes, is_full: bool = True) -> Body:
     arguments = strings[writes_at + 1 :: 2]
     if b"" in read or b"" in written:
         raise MalformedFrame("a transaction with an empty key")
+    all_writes = tuple(zip(write_kinds, written, arguments, strict=True))
+    labels: tuple[bytes, ...] = ()
     if not BASIC_WRITE_KINDS.issuperset(write_kinds):
-        for kind, argument in zip(write_kinds, arguments, strict=True):
-            _check_write(kind, argument, is_full)
-    return Body(
-        tuple(expected),
-        tuple(expected_ranges) if ranges else (),
-        tuple(zip(write_kinds, written, arguments, strict=True)),
-    )
+        if write_kinds[0] & MARKS:
+            all_writes, labels = strip_marks(all_writes)
+        for kind, _, argument in all_writes:
+            if kind not in BASIC_WRITE_KINDS:
+                _check_write(kind, argument, is_full)
+    return Body(tuple(expected), tuple(expected_ranges) if ranges else (), all_writes, labels)
 
 
 def _check_write(kind: int, argument: bytes, is_full: bool) -> None:
-    """Raise MalformedFrame unless a body may contain this write."""
+    """Raise MalformedFrame unless a body may contain this write, which is not of a basic kind."""
     if kind == WITH_TTL and is_full:
         kind = unpack_with_ttl(argument)[1]
         if kind in (PUT, INCR):
@@ -253,8 +264,7 @@ def _check_write(kind: int, argument: bytes, is_full: bool) -> None:
         return
     elif kind == PUT_KEEP_TTL and is_full:
         return
-    if kind not in BASIC_WRITE_KINDS:
-        raise MalformedFrame(f"a transaction with a write of kind {kind}")
+    raise MalformedFrame(f"a transaction with a write of kind {kind}")
 
 
 def without_ttl(kind: int, argument: bytes) -> tuple[int, bytes]:

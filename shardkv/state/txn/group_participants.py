@@ -116,15 +116,30 @@ class GroupShardStore:
 
     def record_vote(self, participant: Participant) -> None:
         details = self._batch.details
-        if details is not None:
-            session, number = participant.session, participant.number
-            details.record_vote(session, number, participant.participant_list, participant.writes)
+        if details is None:
+            return
+        session, participant_list = participant.session, participant.participant_list
+        if participant.steps:
+            details.record_member_votes(session, participant_list.first, participant.steps)
+        else:
+            details.record_vote(session, participant.number, participant_list, participant.writes)
 
     def committing(self, participant: Participant) -> AbstractContextManager[None]:
         details = self._batch.details
         if details is None:
             return NOT_RECORDED
         return details.cross_group(participant.session, participant.participant_list.first, participant.writes)
+
+    def committing_member(
+        self, participant: Participant, label: bytes, keys: Collection[bytes]
+    ) -> AbstractContextManager[None]:
+        details = self._batch.details
+        if details is None:
+            return NOT_RECORDED
+        return details.cross_group(participant.session + label, participant.participant_list.first, keys)
+
+    def retains_any(self, keys: Iterable[bytes]) -> bool:
+        return self._batch.details is not None and self._batch.details.retains_any(keys)
 
     def has_ttl(self, key: bytes) -> bool:
         return self._expiry.has_ttls(self._descriptor) and self._expiry.ttl_ms(key) is not None

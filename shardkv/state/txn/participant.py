@@ -21,6 +21,7 @@ shard and were not resolved elsewhere, so a resolved key never belongs to a prep
 from __future__ import annotations
 
 import struct
+import sys
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -40,10 +41,12 @@ from shardkv.state.txn.single_group import (
     evaluate,
     no_touches,
     rewritten_keys,
+    runs_of,
     ttls_of,
 )
 from shardkv.state.write_context import OK_PREFIX
 from shardkv.wire.kv.frames import FIRST_KEY, Status
+from shardkv.wire.kv.separate_writes import Write, labelled, pack_label, strip_marks
 from shardkv.wire.kv.transactions import (
     FINAL_STATUSES,
     MAX_PARTICIPANT_BYTES,
@@ -54,6 +57,8 @@ from shardkv.wire.kv.transactions import (
     ParticipantStatus,
     Prepare,
     ResolveAction,
+    pack_fields,
+    unpack,
     unpack_strings,
 )
 from shardkv.wire.kv.ttl import NO_EXPIRY, TTL, pack_ttl, unpack_ttl
@@ -64,6 +69,8 @@ HEADER = struct.Struct("<BQQHHHH")
 # How a stored participant tags each written key: a new value without a TTL, a deletion, a new value that keeps
 # the key's deadline, or a new value that is preceded by its TTL.
 NO_TTL, DELETED, KEEPS_DEADLINE, HAS_TTL = range(4)
+HAS_STEPS = 0x80  # This bit of the stored state means that a last string has the participant's steps.
+FIRST_LONE_NUMBER = 1 << 31  # Writes that are alone get labels with numbers above those of any clerk.
 KEEP_DEADLINE = -1  # Stands in for a TTL if the key keeps its current deadline.
 
 
@@ -92,12 +99,16 @@ class Participant:
     ranges: tuple[Range, ...]
     # For each written key that may expire: its TTL, or `KEEP_DEADLINE`.
     ttls_ms: dict[bytes, int] = field(default_factory=dict)
+    # Its separate writes, all labelled, if they need more than `writes`. The commit then applies these instead.
+    steps: tuple[Write, ...] = ()
     size: int = field(init=False)
 
     def __post_init__(self) -> None:  # Hot path: runs per participant.
         named = [*self.reads, *self.writes, *filter(None, self.writes.values())]
         if self.ranges:
             named += chain(*self.ranges)
+        if self.steps:
+            named += [argument for _, _, argument in self.steps]
         # The packed list begins with 8 bytes of lengths for each participant, which do not count.
         self.size = (
             PARTICIPANT_OVERHEAD_BYTES
@@ -109,6 +120,9 @@ class Participant:
     def mark_committed(self) -> None:  # Hot path: runs per participant.
         """Mark it as committed and drop its values, after its writes were applied."""
         self.size -= sum(map(len, filter(None, self.writes.values())))
+        if self.steps:
+            self.size -= sum(len(argument) for _, _, argument in self.steps)
+            self.steps = ()
         self.writes = dict.fromkeys(self.writes)
         self.ttls_ms = {}
         self.state = ParticipantState.COMMITTED
@@ -130,7 +144,8 @@ class Participant:
         )
         if not (writes or reads or ranges):
             return None
-        return replace(self, writes=writes, reads=reads, ranges=ranges, ttls_ms=ttls_ms)
+        steps = tuple(step for step in self.steps if step[1] in writes)
+        return replace(self, writes=writes, reads=reads, ranges=ranges, ttls_ms=ttls_ms, steps=steps)
 
     def encode(self) -> bytes:
         """The bytes to store under the participant's shard, session and number.
@@ -138,12 +153,15 @@ class Participant:
             HEADER | a tag (u8) for each write | the length (u32) of each string | the strings
 
         The strings are the start and the end of each span in the participant list, the same for each range, the
-        read keys, the written keys, and their values. The participant list is already packed like that.
+        read keys, the written keys, their values, and the steps as a body, if there are any. The participant
+        list is already packed like that.
         """
         writes, reads, ranges, ttls_ms = self.writes, self.reads, self.ranges, self.ttls_ms
         values, participant_list = writes.values(), self.participant_list
         count, spans = participant_list.count, participant_list.packed
         state = 1 if self.state is PREPARED else 2  # Packing an int is much faster than packing an enum member.
+        if self.steps:
+            state |= HAS_STEPS
         header = HEADER.pack(
             state, self.issued_ms, participant_list.first, count, len(writes), len(reads), len(ranges)
         )
@@ -164,6 +182,8 @@ class Participant:
         else:
             tags = bytearray([DELETED if value is None else NO_TTL for value in values])
             strings += [value or b"" for value in values]
+        if self.steps:
+            strings.append(pack_fields((), (), self.steps))
         lengths = array("I", map(len, strings)).tobytes()
         span_lengths, span_strings = spans[: 8 * count], spans[8 * count :]
         return b"".join((header, tags, span_lengths, lengths, span_strings, *strings))
@@ -174,7 +194,9 @@ class Participant:
         tags_end = HEADER.size + write_count
         tags = data[HEADER.size : tags_end]
         string_count = 2 * span_count + 2 * range_count + read_count + 2 * write_count
-        strings = iter(unpack_strings(data, string_count, tags_end, len(data)))
+        all_strings = unpack_strings(data, string_count + bool(state & HAS_STEPS), tags_end, len(data))
+        steps = unpack(all_strings.pop()) if state & HAS_STEPS else Body()
+        strings = iter(all_strings)
         spans = tuple((next(strings), next(strings)) for _ in range(span_count))
         ranges = tuple((next(strings), next(strings)) for _ in range(range_count))
         reads = tuple(next(strings) for _ in range(read_count))
@@ -193,11 +215,12 @@ class Participant:
             number,
             ParticipantList(first, spans),
             issued_ms,
-            ParticipantState(state),
+            ParticipantState(state & ~HAS_STEPS),
             writes,
             reads,
             ranges,
             ttls_ms,
+            tuple(map(labelled, steps.writes, steps.labels)),
         )
 
 
@@ -222,7 +245,7 @@ class PackedPrepared:
     @classmethod
     def from_participant(cls, participant: Participant) -> PackedPrepared | None:
         """Pack a participant for its commit. None unless it is prepared and only puts or deletes keys."""
-        if participant.state is not PREPARED or participant.ttls_ms or participant.ranges:
+        if participant.state is not PREPARED or participant.ttls_ms or participant.ranges or participant.steps:
             return None
         reads = list(participant.reads)
         writes = list(participant.writes)
@@ -304,6 +327,14 @@ class ShardStore(Protocol):
 
     def committing(self, participant: Participant) -> AbstractContextManager[None]:
         """Tell the change log that the puts of this block commit the participant."""
+
+    def committing_member(
+        self, participant: Participant, label: bytes, keys: Collection[bytes]
+    ) -> AbstractContextManager[None]:
+        """Tell the change log that the puts of this block belong to the participant's steps with this label."""
+
+    def retains_any(self, keys: Iterable[bytes]) -> bool:
+        """Whether the change log records the transactions of any of these keys."""
 
     def has_ttl(self, key: bytes) -> bool: ...
 
@@ -465,6 +496,7 @@ class ShardParticipants:
                     reads=own.reads + theirs.reads,
                     ranges=own.ranges + theirs.ranges,
                     ttls_ms=own.ttls_ms | theirs.ttls_ms,
+                    steps=own.steps + theirs.steps,
                 )
             self.add(theirs)
             store.save(theirs)
@@ -651,6 +683,7 @@ def prepare(
         read,
         ranges,
         ttls_ms,
+        _steps_of(body, primary) if body.labels else (),
     )
     if not shards[0].participants.has_space(unsplit.size):
         return _record_status(
@@ -669,6 +702,29 @@ def prepare(
     return bytes([ParticipantStatus.YES])
 
 
+def _steps_of(body: Body, store: ShardStore) -> tuple[Write, ...]:
+    """Label all separate writes, unless no watch or change log could tell them from a transaction."""
+    keys = {key for _, key, _ in body.writes}
+    if len(keys) == len(body.writes) and not store.retains_any(keys):
+        return ()
+    return tuple(
+        labelled(write, label or pack_label(number, write[1], write[1]))
+        for number, (write, label) in enumerate(zip(body.writes, body.labels, strict=True), FIRST_LONE_NUMBER)
+    )
+
+
+def _apply_steps(store: ShardStore, participant: Participant) -> None:
+    """Apply separate writes. Their keys have been locked since the vote, so they are still possible."""
+    writes, labels = strip_marks(participant.steps)
+    for member in runs_of(Body(writes=writes, labels=labels)):
+        is_full = member.is_full
+        outcome = evaluate(member, store.get, store.walk, sys.maxsize, is_full)
+        ttls_ms, rewritten = ttls_of(member, outcome, is_full), rewritten_keys(member)
+        with store.committing_member(participant, member.labels[0], outcome.changes):
+            for key, value in outcome.changes.items():
+                store.put(key, value, ttls_ms.get(key, KEEP_DEADLINE), is_rewritten=key in rewritten)
+
+
 def decide(statuses: Collection[ParticipantStatus]) -> ResolveAction:
     """Decide a prepared participant's fate from the other participants' replies to a query-or-abort request.
 
@@ -685,8 +741,11 @@ def _apply_writes(store: ShardStore, participant: Participant) -> Participant:
     if participant.state is ParticipantState.PREPARED:
         read = set(participant.reads)
         with store.committing(participant):
-            for key, value in participant.writes.items():
-                store.put(key, value, participant.ttls_ms.get(key, NO_EXPIRY), is_rewritten=key in read)
+            if participant.steps:
+                _apply_steps(store, participant)
+            else:
+                for key, value in participant.writes.items():
+                    store.put(key, value, participant.ttls_ms.get(key, NO_EXPIRY), is_rewritten=key in read)
         participant.mark_committed()
     return participant
 

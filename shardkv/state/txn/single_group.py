@@ -16,9 +16,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby, repeat
 from math import inf
 
 from shardkv.state import journal, layout
@@ -38,6 +39,7 @@ from shardkv.wire.kv.frames import (
     MalformedFrame,
     Status,
 )
+from shardkv.wire.kv.separate_writes import NO_LABEL
 from shardkv.wire.kv.short_ttls import body_has_short_ttl
 from shardkv.wire.kv.transactions import (
     MAX_RANGE_BYTES,
@@ -87,6 +89,9 @@ class Outcome:
     # The new TTLs of written keys. Keys that are missing here keep their deadline.
     ttls_ms: dict[bytes, int] = field(default_factory=dict)
     results: list[int] = field(default_factory=list)  # The result of each write, if the caller wants them.
+    values: list[bytes | None] = field(
+        default_factory=list
+    )  # The value after each write, if they are separate.
 
 
 # The outcome of a transaction whose new values are too large together. Only this failure names no key.
@@ -151,10 +156,12 @@ def evaluate(
     outcome = Outcome()
     changes = outcome.changes
     new_bytes = 0
+    are_separate = bool(body.labels)
     for kind, key, argument in body.writes:
         if key in changes:  # The transaction has written it before.
             before = changes[key]
-            new_bytes -= len(before or b"")
+            if not are_separate:  # Otherwise that value is written too.
+                new_bytes -= len(before or b"")
         elif is_full or kind in READ_MODIFY_WRITE:
             before = get(key)
         else:  # A read is charged to the work budget, so a write that needs no previous value must not read.
@@ -167,6 +174,8 @@ def evaluate(
         new_bytes += len(after or b"")
         if new_bytes > max_new_bytes:
             return TOO_LARGE
+        if are_separate:
+            outcome.values.append(after)
         if is_full:
             outcome.results.append(result)
             if ttl_ms is not None:
@@ -181,7 +190,18 @@ def unpack_at_level(packed: bytes, is_full: bool, level: int) -> Body:
         raise MalformedFrame(
             f"a put that keeps the TTL, and a TTL under 1 s, need level {Feature.EXACT_DEADLINES.level}"
         )
+    if body.labels and level < Feature.SEPARATE_WRITES.level:
+        raise MalformedFrame(f"separate writes need level {Feature.SEPARATE_WRITES.level}")
     return body
+
+
+def runs_of(body: Body) -> Iterator[Body]:
+    """Divide separate writes into runs with the same label: a transaction, or writes that are each alone."""
+    start = 0
+    for _, labels in groupby(body.labels):
+        run_labels = tuple(labels)
+        yield Body(writes=body.writes[start : start + len(run_labels)], labels=run_labels)
+        start += len(run_labels)
 
 
 def ttls_of(body: Body, outcome: Outcome, is_full: bool) -> dict[bytes, int]:
@@ -202,6 +222,18 @@ def renews_version(kind: int, argument: bytes, level: int) -> bool:
     Otherwise nothing would tell a permanent key from one that has had a TTL meanwhile.
     """
     return kind == EXPIRE and argument == PERMANENT and level >= Feature.TOUCHES.level
+
+
+def _changes_of_lone_writes(body: Body, outcome: Outcome, level: int) -> list[tuple[bytes, bytes | None]]:
+    """The key and the new value of each write, except for those that change only a deadline, or nothing."""
+    changes = []
+    results = outcome.results or repeat(1)  # Only a full transaction finds out whether a key has existed.
+    for (kind, key, argument), value, result in zip(body.writes, outcome.values, results, strict=False):
+        if kind not in (DELETE, EXPIRE) or (
+            result and (kind == DELETE or renews_version(kind, argument, level))
+        ):
+            changes.append((key, value))
+    return changes
 
 
 class SingleGroupTransactions:
@@ -308,23 +340,50 @@ class SingleGroupTransactions:
         self._outcomes[outcome.status] += 1
         if outcome.status:
             return bytes([outcome.status]) + outcome.key, self._read_bytes
+        reply = OK_PREFIX + pack_write_results(outcome.results) if is_full else OK
+        if body.labels:
+            self._read_bytes += sum(map(len, filter(None, outcome.values)))
+        if not any(body.labels):
+            self._write(body, outcome, current, shards, is_full)
+            return reply, self._read_bytes
+        for run in runs_of(body):
+            # The evaluation of the whole body has shown that these writes are possible.
+            outcome = evaluate(run, get, self._walk, max_value, is_full)
+            self._write(run, outcome, current, shards, is_full)
+            current.update(outcome.changes)
+        return reply, self._read_bytes
+
+    def _write(
+        self,
+        body: Body,
+        outcome: Outcome,
+        current: dict[bytes, bytes | None],
+        shards: list[ShardDescriptor],
+        is_full: bool,
+    ) -> None:
+        """Apply one transaction, or writes that are each alone. `current` has the old values."""
+        batch = self._batch
         changes = self._changed_values(body, outcome.changes, current) if is_full else outcome.changes
-        with NOT_RECORDED if batch.details is None else batch.details.single_group(outcome.changes):
-            batch.write(list(changes), list(changes.values()))
+        keys, values = list(changes), list(changes.values())
+        are_alone = NO_LABEL in body.labels
+        if are_alone and len(outcome.changes) < len(body.writes):
+            lone_changes = _changes_of_lone_writes(body, outcome, self._expiry.level)
+            keys, values = [key for key, _ in lone_changes], [value for _, value in lone_changes]
+        details = None if are_alone else batch.details
+        with NOT_RECORDED if details is None else details.single_group(outcome.changes):
+            batch.write(keys, values)
             for descriptor in shards:
                 if descriptor.state is State.LENDING:
                     self._journal_changes(descriptor, outcome.changes)
                 if outcome.ttls_ms or self._expiry.has_ttls(descriptor):
                     ttls_ms = ttls_of(body, outcome, is_full)
                     own_ttls_ms = {key: ttl for key, ttl in ttls_ms.items() if descriptor.contains(key)}
-                    same_value = own_ttls_ms.keys() - changes.keys()
+                    same_value = own_ttls_ms.keys() - keys
                     self._expiry.change(descriptor, own_ttls_ms, same_value)
                     same_ttl = [
                         key for key in outcome.changes if key not in ttls_ms and descriptor.contains(key)
                     ]
                     self._expiry.revoke_holders(descriptor, same_ttl)
-        reply = OK_PREFIX + pack_write_results(outcome.results) if is_full else OK
-        return reply, self._read_bytes
 
     def _read_values(self, body: Body, keys: list[bytes]) -> tuple[dict[bytes, bytes | None], int]:
         """Read the values of a transaction's keys. Returns those that it keeps, and the size of all.

@@ -8,7 +8,7 @@ records its calls as operations of that model.
     checker.py            judges a history by the model, with `key_search.py` for each key
     shortest.py           shortens a wrong history
     restart_slack.py      the writes whose TTLs may be longer
-    shared_commits.py     the Redis calls that may have shared a commit
+    shared_commits.py     counts the Redis commands that have shared a commit
     draws.py              the keys, and random operations on them
     access.py             the users, and the check of their permissions
 

@@ -38,7 +38,6 @@ class Call:
     is_atomic: bool = True  # Otherwise each key has an instant of its own within the call.
     after: Sequence[Call] = ()  # These calls cannot take effect later than this one, even if they overlap it.
     total: range | None = None  # The number of true results among the operations that are `COUNTED`.
-    may_share_commit: bool = False  # The next write to its key may replace its value before anyone sees it.
     start: bytes | None = None  # Where its range begins, which may be below its first key.
     has_only_read: bool = False  # A clerk or a proxy has found its write impossible, and has not sent it.
 

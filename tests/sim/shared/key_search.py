@@ -132,7 +132,7 @@ class KeySearch:
 
     def _effects_of(self, call: Call, before: State) -> list[tuple[State, Placement]]:
         """The states that the call can leave, if it gets its replies."""
-        if not self._is_committed(before) and not call.may_share_commit:
+        if not self._is_committed(before):
             return []
         if self._is_lock and self._changes[before.position + 1].time < call.began:
             return []  # No call has made that change, so only its time orders it.
@@ -149,7 +149,7 @@ class KeySearch:
         return [
             (state, Placement(call, before.position, state.position, count))
             for state, count in outcomes
-            if (self._is_committed(state) or call.may_share_commit) and not (is_optional and state == before)
+            if self._is_committed(state) and not (is_optional and state == before)
         ]
 
     def _commits(self, state: State, operation: Operation) -> Iterator[State]:

@@ -225,8 +225,6 @@ class RedisDoor(Door):
         calls = [self.begin(command.words[0], command.operations) for command in commands]
         replies = await self.send([command.words for command in commands], may_lose)
         for number, (command, call, reply) in enumerate(zip(commands, calls, replies, strict=True)):
-            # redis.md: "Consecutive writes of a pipeline share a transaction."
-            call.may_share_commit = len(commands) > 1 and (call.is_write or len(commands) >= MIN_UNITS)
             # After `UNKNOWN`, only writes to the same keys keep their order (`must_follow`).
             call.after = [earlier for earlier in calls[:number] if earlier.outcome is DONE]
             if isinstance(reply, str) and reply.startswith(NOT_A_COUNTER):

@@ -34,7 +34,7 @@ from tests.sim.shared.history import DONE, History
 from tests.sim.shared.limits import small_limits
 from tests.sim.shared.restart_slack import allow_slack, recording_early_proposals
 from tests.sim.shared.running_ttls import check_running_ttls
-from tests.sim.shared.shared_commits import allow_shared_commits, recording_shared_attempts
+from tests.sim.shared.shared_commits import counting_shared_commands
 from tests.sim.shared.troubles import Troubles
 from tests.sim.soaks.soak import LIMIT_SECONDS, SETTLE_SECONDS
 from tests.sim.workloads.timeouts import checking_timeouts
@@ -209,13 +209,12 @@ def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
         loop.logging_disabled(),
         history.recording_changes(),
         recording_early_proposals() as early_proposals,
-        recording_shared_attempts(history) as shared_attempts,
+        counting_shared_commands(history),
         small_limits(seed),
         simulated_time_of_day(),
     ):
         counts = loop.run(scenario(seed, history, steps), limit=LIMIT_SECONDS, seed=seed)
     allow_slack(history, early_proposals)
-    allow_shared_commits(history, shared_attempts)
     checker.check(history, KEYS, [LOCK])
     has_clock_step = counts["downtimes"] or counts["clock_jump"]
     assert has_clock_step or not history.counts["forgotten transactions"], (

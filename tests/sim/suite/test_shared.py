@@ -153,9 +153,9 @@ def two_puts(*calls, outcome=DONE):
     return history_of([write, *calls], a=[(1, b"1")], b=[(1, b"1")])
 
 
-def pipelined(*values, may_share_commit=False):
-    first = call(0, 1, put(A, b"1"), may_share_commit=may_share_commit)
-    second = call(0, 1, put(A, b"2"), after=[first], may_share_commit=may_share_commit)
+def pipelined(*values):
+    first = call(0, 1, put(A, b"1"))
+    second = call(0, 1, put(A, b"2"), after=[first])
     return history_of([first, second], a=[(0.5, value) for value in values])
 
 
@@ -219,7 +219,7 @@ CASES = {
         one_put(call(2, 3, read(A, Between(0.5, 1.5), "ttl")), ttl=5),
     ),
     "an overtaken write": (pipelined(b"1", b"2"), pipelined(b"2", b"1")),
-    "a write without a change": (pipelined(b"2", may_share_commit=True), pipelined(b"2")),
+    "a write without a change": (pipelined(b"1", b"2"), pipelined(b"2")),
     "a wrong count": (counted(1), counted(2)),
     "a torn read": (
         two_puts(call(2, 3, read(A, b"1"), read(B, None), is_atomic=False)),
