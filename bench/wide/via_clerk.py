@@ -123,7 +123,7 @@ class ViaClerk:
             return time.perf_counter()
 
     def queue(self, name: bytes) -> Any:
-        return closing(self._keys.queue(self._key(name)))
+        return closing(self._clerk.queue(name))
 
     def work(self, queue: Any) -> Any:
         """Take and finish a job, and return the time at which it was taken."""
@@ -177,6 +177,9 @@ class ViaNamespace(ViaClerk):
 
     def _value(self, value: bytes) -> object:
         return {"text": value[len(b'{"text":"') : -len(b'"}')].decode()}
+
+    def queue(self, name: bytes) -> Any:
+        return closing(self._clerk.queue(name, codec=JSON))
 
     def multi_get(self, keys: list[bytes]) -> Any:
         return self._keys.multi_get(list(map(self._key, keys))).values()

@@ -84,6 +84,8 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
     - A key that equals the prefix is not in the namespace.
     - With a str prefix, the bytes of a key that are not UTF-8 appear as surrogate escapes.
       A watch raises DecodeError for such a key.
+    - A namespace whose codec is not BYTES is *typed*, and its reads treat every key with its prefix as a
+      record. So `queue`, `lock` and `semaphore` raise TypeError in it, and in the namespaces inside it.
     """
 
     def __init__(
@@ -116,10 +118,26 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
     def namespace(self, prefix: Key, *, codec: Codec[T]) -> AsyncNamespace[KeyT, T]: ...
 
     def namespace(self, prefix: Key, *, codec: Codec[Any] | None = None) -> AsyncNamespace[KeyT, Any]:
-        """Return a namespace inside this one. By default, it has the same codec."""
+        """Return a namespace inside this one, whose reads also cover it. By default, it has the same codec."""
         return AsyncNamespace(
             self._clerk, self._translator.nested(prefix, codec), self._deadline, self._remaining
         )
+
+    @overload
+    def queue(
+        self, name: Key, *, ttl: Ttl = ..., max_attempts: int = ..., max_duration: Ttl | None = ...
+    ) -> AsyncQueue[ValueT]: ...
+
+    @overload
+    def queue(
+        self,
+        name: Key,
+        *,
+        ttl: Ttl = ...,
+        max_attempts: int = ...,
+        max_duration: Ttl | None = ...,
+        codec: Codec[T],
+    ) -> AsyncQueue[T]: ...
 
     def queue(
         self,
@@ -128,14 +146,12 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         ttl: Ttl = DEFAULT_TTL,
         max_attempts: int = DEFAULT_MAX_ATTEMPTS,
         max_duration: Ttl | None = None,
-    ) -> AsyncQueue[ValueT]:
-        """Return a work queue inside this namespace, with its codec. See the clerk's `queue`."""
+        codec: Codec[Any] = BYTES,
+    ) -> AsyncQueue[Any]:
+        """Return a work queue inside this namespace, which must not be typed. See the clerk's `queue`."""
+        full_name = self._translator.coordination_key("queue", name)
         return self._clerk.queue(
-            self.full_key(name),
-            ttl=ttl,
-            max_attempts=max_attempts,
-            max_duration=max_duration,
-            codec=self._translator.codec,
+            full_name, ttl=ttl, max_attempts=max_attempts, max_duration=max_duration, codec=codec
         )
 
     # ---- Locks
@@ -143,21 +159,25 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
     def lock(
         self, name: Key, *, ttl: Ttl = DEFAULT_TTL, wait: float | None = None, text: Key = ""
     ) -> AsyncLock:
-        """Return a lock inside this namespace. See the clerk's `lock`. The codec does not apply to `text`."""
-        return self._clerk.lock(self.full_key(name), ttl=ttl, wait=wait, text=text)
+        """Return a lock inside this namespace, which must not be typed. See the clerk's `lock`."""
+        full_name = self._translator.coordination_key("lock", name)
+        return self._clerk.lock(full_name, ttl=ttl, wait=wait, text=text)
 
     def semaphore(
         self, name: Key, slots: int, *, ttl: Ttl = DEFAULT_TTL, wait: float | None = None, text: Key = ""
     ) -> AsyncLock:
-        """Return a semaphore inside this namespace. See the clerk's `semaphore`."""
-        return self._clerk.semaphore(self.full_key(name), slots, ttl=ttl, wait=wait, text=text)
+        """Return a semaphore inside this namespace, which must not be typed. See the clerk's `semaphore`."""
+        full_name = self._translator.coordination_key("semaphore", name)
+        return self._clerk.semaphore(full_name, slots, ttl=ttl, wait=wait, text=text)
 
     def register(self, name: Key, text: Key, *, ttl: Ttl = DEFAULT_TTL) -> AsyncLock:
         """Return a registration inside this namespace. See the clerk's `register`.
 
-        `text` is stored without the codec. So list registrations in a namespace with TEXT or BYTES.
+        A registration is a record whose value is `text`, so the namespace's reads list it. Raises TypeError
+        unless this namespace and those around it have the codec TEXT or BYTES.
         """
-        return self._clerk.register(self.full_key(name), text, ttl=ttl)
+        full_name = self._translator.coordination_key("register", name, is_text_record=True)
+        return self._clerk.register(full_name, text, ttl=ttl)
 
     async def holder(self, name: Key, *, timeout: float | None = None) -> Holder | None:
         """Return the holder of a lock in this namespace, or None if it is free. See the clerk's `holder`."""

@@ -23,7 +23,15 @@ class Codec(Protocol[V]):
         ...
 
 
-class _BytesCodec:
+class _Singleton:
+    """A codec that is recognized by its identity, and whose `repr` is its name in this module."""
+
+    def __reduce__(self) -> str:
+        """A copied or unpickled namespace gets this very object."""
+        return repr(self)
+
+
+class _BytesCodec(_Singleton):
     def encode(self, value: bytes, /) -> bytes:
         return value_to_bytes(value)
 
@@ -34,7 +42,7 @@ class _BytesCodec:
         return "BYTES"
 
 
-class _TextCodec:
+class _TextCodec(_Singleton):
     def encode(self, value: str, /) -> bytes:
         if not isinstance(value, str):
             raise TypeError(
@@ -56,7 +64,7 @@ def _reject(value: object) -> NoReturn:
     )
 
 
-class _JsonCodec:
+class _JsonCodec(_Singleton):
     """Compact JSON with sorted keys, so that the servers can compare values by their bytes."""
 
     # With options, `json.dumps` would create an encoder for each value.

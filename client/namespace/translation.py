@@ -63,7 +63,13 @@ class Translator(Generic[KeyT, ValueT]):
     Keys are returned as str if the prefix is a str, and as bytes otherwise, as `os.listdir` does with names.
     """
 
-    def __init__(self, prefix: KeyT, codec: Codec[ValueT], partial_reads: PartialReads) -> None:
+    def __init__(
+        self,
+        prefix: KeyT,
+        codec: Codec[ValueT],
+        partial_reads: PartialReads,
+        outer: Translator[Any, Any] | None = None,
+    ) -> None:
         if not isinstance(prefix, str | bytes):
             raise TypeError(f"the prefix of a namespace must be bytes or str, not {type(prefix).__name__}")
         if not isinstance(codec, Codec):
@@ -74,12 +80,13 @@ class Translator(Generic[KeyT, ValueT]):
         self.prefix: KeyT = prefix
         self.codec = codec
         self._prefix = _key_bytes(prefix)
+        self._outer = outer  # That of the namespace from which this one was made.
         self._partial_reads, self._kind = partial_reads, kind_of(codec)
         self._reads_everything = codec is BYTES or codec is TEXT or codec is JSON
 
     def nested(self, prefix: Key, codec: Codec[Any] | None) -> Translator[KeyT, Any]:
         full = self._prefix + _key_bytes(prefix)
-        return Translator(self._as_key(full), self.codec if codec is None else codec, self._partial_reads)
+        return Translator(self._as_key(full), self.codec if codec is None else codec, self._partial_reads, self)
 
     # ---- Arguments
 
@@ -89,6 +96,24 @@ class Translator(Generic[KeyT, ValueT]):
         if not data:
             raise KeyTooLarge(f"a key of the namespace {quoted(self._prefix)} must have at least 1 byte")
         return self._prefix + data
+
+    def coordination_key(self, method: str, name: Key, *, is_text_record: bool = False) -> bytes:
+        """Like `full_key`, for a queue, a lock or a registration. Raises TypeError in a typed namespace.
+
+        Reads cannot leave such keys out, because a record may have the same key and value as a job. Nor can the
+        keys lie elsewhere, because a user's permissions may end at the prefix.
+        """
+        full_name = self.full_key(name)
+        enclosing: Translator[Any, Any] | None = self
+        while enclosing is not None:
+            if enclosing.codec is not BYTES and not (is_text_record and enclosing.codec is TEXT):
+                raise TypeError(
+                    f"`{method}` cannot store keys in the namespace {quoted(enclosing._prefix)}, whose reads "
+                    f"would take them for records of {enclosing.codec!r}: use a name outside that prefix. To "
+                    f"reach what is already stored, pass the name {quoted(full_name)} to the clerk's `{method}`"
+                )
+            enclosing = enclosing._outer
+        return full_name
 
     def full_keys(self, keys: Iterable[K]) -> dict[K, bytes]:
         return {key: self.full_key(key) for key in check_keys(keys)}

@@ -11,8 +11,10 @@ from random import Random
 import pytest
 
 from shardkv import (
+    BYTES,
     JSON,
     TEXT,
+    AsyncShardClerk,
     Change,
     DecodeError,
     Entry,
@@ -388,7 +390,7 @@ async def test_a_listing_continues_after_a_key_of_the_maximum_size(world: World)
 @in_world(shards=1)
 async def test_locks_and_registrations_stay_inside_their_namespace(world: World) -> None:
     clerk = world.clerk()
-    ours, theirs = clerk.namespace("a/", codec=JSON), clerk.namespace("b/")
+    ours, theirs = clerk.namespace("a/"), clerk.namespace("b/")
     rival = world.clerk().namespace("a/")
     async with ours.lock("job", ttl=100, text="me") as lock, theirs.lock("job", wait=0):
         holder = await ours.holder("job")
@@ -396,7 +398,7 @@ async def test_locks_and_registrations_stay_inside_their_namespace(world: World)
         assert holder != await theirs.holder("job") and await clerk.ttl("a/job") > 50
         with pytest.raises(LockTimeout):
             await rival.lock("job", wait=0).acquire()
-        assert await ours.atomic().require(lock).put("done", True).commit()
+        assert await ours.atomic().require(lock).put("done", "yes").commit()
     assert await ours.holder("job") is None
     async with ours.semaphore("pool", 1, ttl=100), ours.register("api", "h:80", ttl=100):
         assert await ours.holder("pool/0") and await clerk.get("a/api") == b"h:80"
@@ -405,3 +407,39 @@ async def test_locks_and_registrations_stay_inside_their_namespace(world: World)
             await rival.semaphore("pool", 1, wait=0).acquire()
     with pytest.raises(KeyTooLarge):
         ours.lock("")
+
+
+COORDINATION = {
+    "queue": lambda namespace: namespace.queue("x"),
+    "lock": lambda namespace: namespace.lock("x"),
+    "semaphore": lambda namespace: namespace.semaphore("x", 2),
+    "register": lambda namespace: namespace.register("x", "80"),
+}
+
+
+@pytest.mark.parametrize("method", COORDINATION)
+@pytest.mark.parametrize("codec", [BYTES, TEXT, JSON], ids=repr)
+def test_a_typed_namespace_and_those_inside_it_store_only_records(method, codec) -> None:
+    outer = AsyncShardClerk(["c:1"]).namespace("t/").namespace("a/", codec=codec)
+    inner = outer.namespace("b/", codec=BYTES).namespace("c/")
+    for namespace in (outer, inner, pickle.loads(pickle.dumps(outer)).namespace("b/")):
+        if codec is BYTES or (method, codec) == ("register", TEXT):
+            COORDINATION[method](namespace)
+            continue
+        with pytest.raises(TypeError, match=f"'t/a/'.*'{namespace.prefix}x' to the clerk's `{method}`"):
+            COORDINATION[method](namespace)
+
+
+@in_world(shards=1)
+async def test_a_tenants_records_jobs_and_registrations_stay_apart(world: World) -> None:
+    tenant = world.clerk().namespace("t/")
+    orders, hosts = tenant.namespace("orders/", codec=JSON), tenant.namespace("hosts/", codec=TEXT)
+    shipping = tenant.queue("shipping", codec=JSON)
+    like_a_job = "ship/jobs/" + "0" * 36
+    await orders.put(like_a_job, 30)
+    await shipping.put({"total": 30})
+    async with hosts.register("a", "h:80"), tenant.lock("report"):
+        (job,) = await shipping.take()
+        assert job.payload == {"total": 30}
+        assert [pair async for pair in orders.scan()] == [(like_a_job, 30)]
+        assert [pair async for pair in hosts.scan()] == [("a", "h:80")]

@@ -290,7 +290,7 @@ async def test_a_value_that_was_read_partly_is_stored_nowhere(group, clerk):
         with refused():
             await accounts.put(key, [Plain(2), *popped])
     with refused():
-        await accounts.queue("jobs").put(popped)
+        await clerk.queue("jobs", codec=TypedJson(list[Plain])).put(popped)
     key = id(popped[0])
     del popped
     gc.collect()

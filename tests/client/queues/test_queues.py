@@ -253,7 +253,7 @@ async def test_a_finish_whose_other_group_is_down_stalls_the_queue_until_it_retu
 @in_small_world
 async def test_codecs_namespaces_and_names_that_overlap(world: World) -> None:
     clerk = world.clerk()
-    typed = clerk.namespace("app/", codec=JSON).queue("mail", max_attempts=1)
+    typed = clerk.namespace("app/").queue("mail", max_attempts=1, codec=JSON)
     await clerk.queue("app/mail").put("{broken")
     await typed.put({"to": "ada"})
     others = [
