@@ -44,9 +44,11 @@ class SharedScans:
 
     async def pick(self, count: int, timeout: float) -> list[ListedJob]:
         """Return up to `count` free jobs, which no other call of the same scan gets. Raises ShardKVError."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
         key: float | _Retry = timeout
         while key in self._followers:
-            future: asyncio.Future[Share] = asyncio.get_running_loop().create_future()
+            future: asyncio.Future[Share] = loop.create_future()
             self._followers[key][future] = count
             share = await future
             if isinstance(share, ShardKVError):
@@ -54,6 +56,7 @@ class SharedScans:
             if isinstance(share, list):
                 return share
             key = share
+            timeout = max(deadline - loop.time(), 0.0)  # The cancelled leader's scan has used up the rest.
         return await self._lead(key, count, timeout)
 
     async def _lead(self, key: float | _Retry, count: int, timeout: float) -> list[ListedJob]:
