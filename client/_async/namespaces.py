@@ -929,6 +929,7 @@ class AsyncNamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
     def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> Self:
         """Set `key` to `value`."""
         full_key = self._translator.full_key(key)
+        self._translator.before_put(self._atomic)
         self._atomic.put(full_key, self._translator.encode_over(full_key, value), ttl=ttl, keep_ttl=keep_ttl)
         return self
 
@@ -939,7 +940,9 @@ class AsyncNamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
 
     def delete(self, key: Key) -> Self:
         """Delete `key`, if it exists."""
-        self._atomic.delete(self._translator.full_key(key))
+        full_key = self._translator.full_key(key)
+        self._translator.before_delete(self._atomic, full_key)
+        self._atomic.delete(full_key)
         return self
 
     def add(self, key: Key, by: int = 1, *, ttl: Ttl | None = None) -> Self:

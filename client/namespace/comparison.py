@@ -145,9 +145,21 @@ def _is_equal(left: Any, right: Any) -> bool:
     return bool(left == right)
 
 
-def is_record(value: object) -> bool:
-    """Whether the value is a dataclass or a pydantic model."""
-    return is_dataclass(type(value)) or hasattr(type(value), "__pydantic_fields__")
+def parts_with_fields(value: object) -> Iterator[object]:
+    """Yield the models, dataclasses, named tuples and mappings in a value, each before those inside it."""
+    pending = [value]
+    seen: dict[int, object] = {}  # This ends cycles. It keeps the parts, so that no id is reused.
+    while pending:
+        part = pending.pop()
+        if type(part) in SCALARS or id(part) in seen:
+            continue
+        seen[id(part)] = part
+        own_fields = _fields(part)
+        if own_fields is not None or isinstance(part, Mapping) or hasattr(type(part), "_fields"):
+            yield part
+        pending += (own_fields or {}).values()
+        if isinstance(part, CONTAINERS):
+            pending += (*part, *part.values()) if isinstance(part, Mapping) else part
 
 
 def _fields(value: Any) -> dict[str, object] | None:

@@ -68,7 +68,7 @@ class Translator(Generic[KeyT, ValueT]):
         prefix: KeyT,
         codec: Codec[ValueT],
         partial_reads: PartialReads,
-        outer: Translator[Any, Any] | None = None,
+        outer: tuple[Translator[Any, Any], ...] = (),
     ) -> None:
         if not isinstance(prefix, str | bytes):
             raise TypeError(f"the prefix of a namespace must be bytes or str, not {type(prefix).__name__}")
@@ -80,13 +80,14 @@ class Translator(Generic[KeyT, ValueT]):
         self.prefix: KeyT = prefix
         self.codec = codec
         self._prefix = _key_bytes(prefix)
-        self._outer = outer  # That of the namespace from which this one was made.
+        self._outer = outer  # Those of the namespaces from which this one was made, the outermost first.
         self._partial_reads, self._kind = partial_reads, kind_of(codec)
         self._reads_everything = codec is BYTES or codec is TEXT or codec is JSON
 
     def nested(self, prefix: Key, codec: Codec[Any] | None) -> Translator[KeyT, Any]:
         full = self._prefix + _key_bytes(prefix)
-        return Translator(self._as_key(full), self.codec if codec is None else codec, self._partial_reads, self)
+        inner_codec = self.codec if codec is None else codec
+        return Translator(self._as_key(full), inner_codec, self._partial_reads, (*self._outer, self))
 
     # ---- Arguments
 
@@ -104,15 +105,13 @@ class Translator(Generic[KeyT, ValueT]):
         keys lie elsewhere, because a user's permissions may end at the prefix.
         """
         full_name = self.full_key(name)
-        enclosing: Translator[Any, Any] | None = self
-        while enclosing is not None:
+        for enclosing in (*self._outer, self):
             if enclosing.codec is not BYTES and not (is_text_record and enclosing.codec is TEXT):
                 raise TypeError(
                     f"`{method}` cannot store keys in the namespace {quoted(enclosing._prefix)}, whose reads "
                     f"would take them for records of {enclosing.codec!r}: use a name outside that prefix. To "
                     f"reach what is already stored, pass the name {quoted(full_name)} to the clerk's `{method}`"
                 )
-            enclosing = enclosing._outer
         return full_name
 
     def full_keys(self, keys: Iterable[K]) -> dict[K, bytes]:
@@ -159,12 +158,30 @@ class Translator(Generic[KeyT, ValueT]):
 
     def check_replaceable(self, full_key: bytes, stored: bytes | None) -> None:
         """Raise ValueError if the stored record has a field that the codec's type lacks."""
+        if (field := self._unknown_field(full_key, stored)) is not None:
+            raise unknown_field_error(f"key {quoted(full_key)}", field)
+
+    def _unknown_field(self, full_key: bytes, stored: bytes | None) -> str | None:
         if stored is None or self._reads_everything:
-            return
+            return None
         with suppress(DecodeError):  # No value can be derived from such a record.
-            _, field = self._decode_with_field(full_key, stored)
-            if field is not None:
-                raise unknown_field_error(f"key {quoted(full_key)}", field)
+            return self._decode_with_field(full_key, stored)[1]
+        return None
+
+    def before_put(self, writer: Writer) -> None:
+        """Raise ValueError if a value that `writer` gets now may be the copy of a record that it deletes."""
+        if not self._reads_everything:
+            self._partial_reads.check_move(self._kind, writer)
+
+    def before_delete(self, writer: Writer, full_key: bytes) -> None:
+        """Raise ValueError if `writer` may have a copy of this record that lacks a field."""
+        field = self._partial_reads.field_of(self._kind, full_key)
+        if field is None:
+            return
+        if isinstance(writer, AsyncTransactionBase) and (read := values_read(writer, full_key)):
+            field = self._unknown_field(full_key, read[0])  # The commit expects this very record.
+        if field is not None:
+            self._partial_reads.check_move(self._kind, writer, field)
 
     def marks_before_read(self, full_keys: Iterable[bytes], consistency: str = "leader") -> list[Mark]:
         """Return the marks of partial reads that a read, which begins now, makes obsolete."""
@@ -384,6 +401,7 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
     def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `value`."""
         full_key = self._translator.full_key(key)
+        self._translator.before_put(self._batch)
         self._batch.put(full_key, self._translator.encode_over(full_key, value), ttl=ttl)
 
     def append(self, key: Key, value: ValueT) -> None:
@@ -392,7 +410,9 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
 
     def delete(self, key: Key) -> None:
         """Delete `key`."""
-        self._batch.delete(self._translator.full_key(key))
+        full_key = self._translator.full_key(key)
+        self._translator.before_delete(self._batch, full_key)
+        self._batch.delete(full_key)
 
     def cas(self, key: Key, expected: ValueT | None, new: ValueT, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `new` if its decoded value equals `expected`. If that is None, the key must be absent.
@@ -402,6 +422,7 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
         translator = self._translator
         full_key, before = translator.full_key(key), translator.encode_expected(expected)
         after = translator.encode(new) if before is None else translator.encode_over(full_key, new)
+        translator.before_put(self._batch)
         if before is None or translator.has_one_encoding:
             self._batch.cas(full_key, before, after, ttl=ttl)
         else:
@@ -416,6 +437,7 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
         """Set `key` to `value` if the key has `version`."""
         translator, full_key = self._translator, self._translator.full_key(key)
         data = translator.encode_over(full_key, value) if version else translator.encode(value)
+        translator.before_put(self._batch)
         self._batch.put_if(full_key, data, version, ttl=ttl)
 
     def incr(self, key: Key, by: int = 1, *, ttl: Ttl | None = None) -> None:
@@ -445,6 +467,7 @@ class AsyncTransactionViewBase(WriterView, Generic[KeyT, ValueT]):
             data = translator.encode(value)
         else:
             data = translator.encode_over(full_key, value)
+        translator.before_put(self._tx)
         self._tx.put(full_key, data, ttl=ttl, keep_ttl=keep_ttl)
 
     def append(self, key: Key, value: ValueT) -> None:
@@ -453,7 +476,9 @@ class AsyncTransactionViewBase(WriterView, Generic[KeyT, ValueT]):
 
     def delete(self, key: Key) -> None:
         """Delete `key` at the commit, if it exists."""
-        self._tx.delete(self._translator.full_key(key))
+        full_key = self._translator.full_key(key)
+        self._translator.before_delete(self._tx, full_key)
+        self._tx.delete(full_key)
 
     def add(self, key: Key, by: int = 1, *, ttl: Ttl | None = None) -> None:
         """Add `by` to the counter at `key`, without reading it."""

@@ -15,7 +15,7 @@ from functools import cached_property
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
-from shardkv.client.namespace.comparison import claims_equality, differences
+from shardkv.client.namespace.comparison import claims_equality, differences, parts_with_fields
 from shardkv.client.namespace.type_schema import TypeSchema
 from shardkv.client.namespace.unknown_fields import check_is_complete, on_partial_read
 from shardkv.wire.util.extras import install_advice
@@ -46,7 +46,10 @@ class TypedJson(Generic[V]):
 
     A record may have fields that the type lacks, at any depth. It can be read, but these raise ValueError:
 
-    - Writing the model or dataclass that was read, under any key or as a job.
+    - Writing the value that was read, under any key or as a job, also inside another value. If an inner object
+      of the JSON has an unknown field, that applies to each inner model, dataclass and dict too.
+    - Deleting the record and writing any value of its type in one transaction, `atomic()` or batch, because
+      that value may be a copy. A copy that a separate call writes to another key is a new value.
     - Replacing the record, or `cas` or `expect` on it, with the clerk and the type that have read it. Batches,
       `atomic()` and transactions that have not read the key raise until a `get` finds no such field. Once a
       clerk has read 100,000 such records, they raise for all other keys too.
@@ -106,9 +109,27 @@ class TypedJson(Generic[V]):
     def decode(self, data: bytes, /) -> V:
         """Validate stored JSON, and return its value."""
         value, validated = self._read(data)
-        if (field := self._unknown_field(validated, value)) is not None:
-            on_partial_read(value, field)
+        # The check would use up the iterators of a lazy value.
+        checked = self._validate(validated) if self._schema.is_lazy else value
+        if (field := self._unknown_field(validated, checked)) is not None:
+            on_partial_read(self._affected_parts(validated, value), field)
         return value
+
+    def _affected_parts(self, data: bytes, value: V) -> list[object]:
+        """Return the parts of `value` that may have dropped a field of `data`."""
+        parts = list(parts_with_fields(value))
+        if len(parts) <= 1:
+            return parts
+        second = self._validate(data)
+        stored, kept = json.loads(data), json.loads(self._rewrite(second))
+        is_root_model = getattr(value, "__pydantic_root_model__", False)
+        if isinstance(stored, dict) and isinstance(kept, dict) and not is_root_model:
+            outermost_keys = stored.keys() - kept.keys()
+            if _missing_keys(stored, kept).total() == len(outermost_keys):
+                return parts[:1]
+        # A part that each decoding returns, such as a field's default, also belongs to complete values.
+        shared = {id(part): part for part in parts_with_fields(second)}
+        return [part for part in parts if part is value or id(part) not in shared]
 
     def _read(self, data: bytes) -> tuple[V, bytes]:
         """Return the value, and the JSON that was validated."""
@@ -140,7 +161,7 @@ class TypedJson(Generic[V]):
     def _unknown_field(self, data: bytes, value: V) -> str | None:
         """Return the name of a field that `data` has, but that its `value` has dropped."""
         schema = self._schema
-        if not schema.may_drop_fields or schema.is_lazy:
+        if not schema.may_drop_fields:
             return None
         rewritten = self._rewrite(value)
         if rewritten == data:

@@ -4,8 +4,10 @@ import asyncio
 import gc
 import pickle
 from collections import deque
+from collections.abc import Iterable
+from contextlib import closing
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Annotated, Any, NamedTuple
 
@@ -295,6 +297,97 @@ async def test_a_value_that_was_read_partly_is_stored_nowhere(group, clerk):
     del popped
     gc.collect()
     assert key not in unknown_fields._partial_records
+
+
+@pytest.mark.parametrize("kind", [Account, Plain, Slotted, Checked, Row])
+def test_no_kind_of_record_is_encoded_after_a_partial_read_wherever_it_stands(kind):
+    codec, holder = TypedJson(kind), holder_of(kind)
+    record = codec.decode(NEWER)
+    (item,) = TypedJson(list[kind]).decode(b"[%s]" % NEWER)
+    inner = TypedJson(holder).decode(b'{"part":%s}' % NEWER).part
+    root = TypedJson(RootModel[kind]).decode(NEWER).root
+    for partial in (record, item, inner, root):
+        for _ in range(20):  # The program's other values come and go meanwhile.
+            codec.decode(NEWER)
+            codec.encode(codec.decode(b'{"logins":1}'))
+        with refused():
+            codec.encode(partial)
+        with refused():
+            TypedJson(dict[str, list[kind]]).encode({"a": [partial]})
+        with refused():
+            TypedJson(holder).encode(holder.model_construct(part=partial))
+
+
+def test_a_type_with_an_iterator_is_guarded_too():
+    codec = TypedJson(create_model("Lazy", numbers=Iterable[int] | None))
+    assert list(codec.decode(b'{"numbers":[1,2],"credit":5}').numbers) == [1, 2]
+    with refused():
+        codec.encode(codec.decode(b'{"numbers":null,"credit":5}'))
+
+
+def test_a_named_tuple_drops_no_field():
+    codec = TypedJson(Pair)
+    for stored in (b'[1,{"logins":1},500]', b'{"number":1,"account":{"logins":1},"credit":500}'):
+        with pytest.raises(ValueError):  # Either step may reject it.
+            codec.encode(codec.decode(stored))
+
+
+def test_complete_parts_and_shared_defaults_are_still_encoded():
+    codec, accounts = TypedJson(create_model("Two", one=Account, other=(Account, NEW))), TypedJson(Account)
+    outer = codec.decode(b'{"one":{"logins":1},"credit":500}')
+    inner = codec.decode(b'{"one":%s}' % NEWER)
+    assert accounts.encode(outer.one) == b'{"logins":1}'
+    assert inner.other is NEW and accounts.encode(NEW) == b'{"logins":2}'
+
+
+def test_dropped_records_without_weak_references_are_forgotten():
+    codec = TypedJson(Row)
+    rows = [codec.decode(NEWER) for _ in range(100)]
+    keys = set(map(id, rows))
+    del rows
+    for _ in range(2 * len(unknown_fields._partial_records)):
+        codec.encode({"logins": 1})
+    assert not keys & unknown_fields._partial_records.keys()
+
+
+@pytest.mark.parametrize("deletes_first", [False, True])
+@pytest.mark.parametrize("writer", ["transaction", "atomic", "batch", "job"])
+def test_a_copy_does_not_move_a_record_that_was_read_partly(writer, deletes_first):
+    @against_one_group
+    async def scenario(group, clerk):
+        old, new = (clerk.namespace(prefix, codec=TypedJson(Plain)) for prefix in ("old/", "new/"))
+
+        async def move(target, source):
+            copy = replace(await source.get("k"), logins=2)
+            if deletes_first:
+                old.within(target).delete("k")
+            if writer == "job":
+                await clerk.queue("q", codec=TypedJson(Plain)).put(copy, within=target)
+            else:
+                new.within(target).put("k", copy)
+            old.within(target).delete("k")
+
+        async def commit():
+            if writer == "batch":
+                async with clerk.batch() as batch:
+                    await move(batch, old)
+            elif writer == "atomic":
+                with closing(clerk.atomic()) as atomic:
+                    await move(atomic, old)
+                    await atomic.commit()
+            else:
+                async with clerk.transaction() as tx:
+                    await move(tx, old.within(tx))
+
+        await clerk.put("old/k", NEWER)
+        with refused():
+            await commit()
+        assert await clerk.get("old/k") == NEWER
+        await clerk.put("old/k", '{"logins":1}')
+        await commit()
+        assert not await old.exists("k")
+
+    scenario()
 
 
 @against_one_group
