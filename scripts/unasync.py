@@ -32,6 +32,8 @@ WORDS = (
     (r"from shardkv\.client\._async\.opening import Opening", "from operator import call"),
     (r"\bOpening\[(Async\w+(?:\[[\w, ]+\])?)\]", r"\1"),
     (r"\bOpening\(", "call("),
+    (r" +@writes_when_called.*\n", ""),
+    (r" The call adds the write even if its result is\s+never awaited\. .*", ""),
     (r"\b_async\b", "_sync"),
     (r"import asyncio\n", "import threading\nimport time\n"),
     (r"asyncio\.sleep", "time.sleep"),

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar, overload
 
 from shardkv.client._async.keys import AsyncKeys
-from shardkv.client._async.transactions import AsyncAtomic, fetch_limits_for
+from shardkv.client._async.transactions import AsyncAtomic
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.core.deadlines import clean_up_timeout
 from shardkv.client.core.requests import Key, Ttl, check_key, check_seconds, quoted
@@ -51,6 +51,7 @@ from shardkv.client.queues.options import (
     make_queue_options,
 )
 from shardkv.client.queues.store import Store, version_of
+from shardkv.client.queues.within import writes_when_called
 from shardkv.client.queues.worker import TakenJob, log_burial
 from shardkv.client.queues.workers import Workers
 
@@ -188,6 +189,7 @@ class AsyncQueue(Generic[ValueT]):
         timeout: float | None = ...,
     ) -> str: ...
 
+    @writes_when_called(lambda queue: queue._clerk)
     async def put(
         self,
         payload: Any,
@@ -206,7 +208,8 @@ class AsyncQueue(Generic[ValueT]):
         `expires` must exceed `delay`.
 
         `within` is a transaction, an atomic builder or a batch, or a namespace's view of one. The job is then
-        one of its writes, and exists only once that is committed.
+        one of its writes, and exists only once that is committed. The call adds the write even if its result is
+        never awaited. If it cannot, the commit raises TransactionMisused until that result has been awaited.
 
         Due times come from the producer's clock, and workers compare them with their own. If you repeat the
         call after OutcomeUnknown, the job may be added twice.
@@ -225,8 +228,9 @@ class AsyncQueue(Generic[ValueT]):
         if within is None:
             await self._clerk.put(key, data, ttl=expires, timeout=timeout)
         else:
-            await fetch_limits_for(self._clerk, key_bytes=len(key), value_bytes=len(data), timeout=timeout)
-            writer_behind(within).put(key, data, ttl=expires)
+            writer = writer_behind(within)
+            self._translator.before_put(writer)
+            writer.put(key, data, ttl=expires)
         return job_id
 
     # ---- Working
@@ -321,6 +325,7 @@ class AsyncQueue(Generic[ValueT]):
         await self._end_claims(list(by_claim), claims.release_writes(rng), timeout)
         self._workers.rewind()
 
+    @writes_when_called(lambda queue: queue._clerk)
     async def reinstate(
         self, job: Job[ValueT], *, within: Writer | WriterView | None = None, timeout: float | None = None
     ) -> None:
@@ -340,7 +345,6 @@ class AsyncQueue(Generic[ValueT]):
             await self._clerk.put(key, data, ttl=claim.job_ttl, timeout=timeout)
             claim.can_reinstate = False
         else:
-            await fetch_limits_for(self._clerk, key_bytes=len(key), value_bytes=len(data), timeout=timeout)
             writer_behind(within).put(key, data, ttl=claim.job_ttl)
         self._workers.rewind()
 

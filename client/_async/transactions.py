@@ -469,14 +469,11 @@ class AsyncTransactions(AsyncSnapshots, AsyncSingleKeys):
             ) from error
 
 
-async def fetch_limits_for(
-    clerk: AsyncTransactions, *, key_bytes: int, value_bytes: int = 0, timeout: float | None
-) -> None:
-    """Fetch the limits if a builder needs them for these sizes. Without a reply, the known ones stay."""
-    if exceeds_assumed_limits(clerk._limits, key_bytes, value_bytes):
-        seconds = min(clerk._remaining(clerk._deadline(timeout)), BUILDER_WAIT_SECONDS)
-        with suppress(ShardKVError):
-            await clerk.limits(timeout=seconds)
+async def fetch_limits(clerk: AsyncTransactions, timeout: float | None) -> None:
+    """Fetch the size limits for a builder, unless they are fresh. Without a reply, the known ones stay."""
+    seconds = min(clerk._remaining(clerk._deadline(timeout)), BUILDER_WAIT_SECONDS)
+    with suppress(ShardKVError):
+        await clerk.limits(timeout=seconds)
 
 
 class AsyncAtomic(AtomicBuilder):
@@ -794,7 +791,8 @@ class AsyncTransaction(AsyncTransactionBase):
             return {key: check_key(key, self._limits, self._timeout) for key in keys}, deadline
         except KeyTooLarge:
             key_bytes = max(len(to_bytes(key)) for key in keys)
-        await fetch_limits_for(self._clerk, key_bytes=key_bytes, timeout=self._clerk._remaining(deadline))
+        if exceeds_assumed_limits(self._clerk._limits, key_bytes, value_bytes=0):
+            await fetch_limits(self._clerk, self._clerk._remaining(deadline))
         return {key: check_key(key, self._limits) for key in keys}, deadline
 
     def _next_attempt(self) -> AsyncTransaction:

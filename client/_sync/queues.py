@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar, overload
 
 from shardkv.client._sync.keys import Keys
-from shardkv.client._sync.transactions import Atomic, fetch_limits_for
+from shardkv.client._sync.transactions import Atomic
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.core.deadlines import clean_up_timeout
 from shardkv.client.core.requests import Key, Ttl, check_key, check_seconds, quoted
@@ -227,8 +227,9 @@ class Queue(Generic[ValueT]):
         if within is None:
             self._clerk.put(key, data, ttl=expires, timeout=timeout)
         else:
-            fetch_limits_for(self._clerk, key_bytes=len(key), value_bytes=len(data), timeout=timeout)
-            writer_behind(within).put(key, data, ttl=expires)
+            writer = writer_behind(within)
+            self._translator.before_put(writer)
+            writer.put(key, data, ttl=expires)
         return job_id
 
     # ---- Working
@@ -342,7 +343,6 @@ class Queue(Generic[ValueT]):
             self._clerk.put(key, data, ttl=claim.job_ttl, timeout=timeout)
             claim.can_reinstate = False
         else:
-            fetch_limits_for(self._clerk, key_bytes=len(key), value_bytes=len(data), timeout=timeout)
             writer_behind(within).put(key, data, ttl=claim.job_ttl)
         self._workers.rewind()
 

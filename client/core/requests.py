@@ -19,6 +19,7 @@ from shardkv.client.errors import (
     PartlyDeleted,
     ShardKVError,
     TransactionClosed,
+    TransactionMisused,
     ValueTooLarge,
     batch_error,
 )
@@ -425,7 +426,23 @@ class CasWithAlternative(tuple[int, bytes, bytes]):
     alternative: Alternative
 
 
-class BatchBuilder:
+class WriteCollector:
+    """The base of transactions, atomic builders and batches, which send their writes later."""
+
+    _unfinished_calls = 0  # The calls with `within` that have yet to add a write (`client/queues/within.py`).
+
+    def _check_has_all_writes(self) -> None:
+        if self._unfinished_calls:
+            raise TransactionMisused(
+                "nothing was sent, because a call with `within` has not added its write: await that call first"
+            )
+
+
+def count_unfinished_calls(collector: WriteCollector, change: int) -> None:
+    collector._unfinished_calls += change
+
+
+class BatchBuilder(WriteCollector):
     """Collects the writes of a batch. Each method queues the same write as the clerk's method of that name."""
 
     def __init__(self, limits: Limits) -> None:
@@ -505,6 +522,7 @@ class BatchBuilder:
 
     def _take_writes(self) -> list[Write]:
         """Remove and return the queued writes. One that another thread adds meanwhile is left to it."""
+        self._check_has_all_writes()
         writes = [self._writes.pop(ticket, None) for ticket in list(self._writes)]
         return [write for write in writes if write is not None]
 

@@ -12,6 +12,7 @@ Begin with `keys.py`, which has the layout in keys. `claims.py` has the safety a
 The other files support them:
 
     store.py            the reads and transactions, on the event loop of the clerk's core
+    within.py           adds a job to a transaction even if the async call is not awaited
     workers.py          keeps one worker for each process and event loop
     shared_scans.py     lets the concurrent calls of a worker share a scan
     claim_line.py       lets the workers of a crowded queue take turns to claim jobs

@@ -31,6 +31,7 @@ from shardkv.client.core.requests import (
     Key,
     Request,
     Ttl,
+    WriteCollector,
     check_key,
     check_ttl,
     check_value,
@@ -95,7 +96,7 @@ OVERLAP = (
 )
 
 
-class AsyncTransactionBase(Block):
+class AsyncTransactionBase(Block, WriteCollector):
     """The methods of a transaction that do not contact a server."""
 
     def __init__(self, limits: Limits) -> None:
@@ -219,6 +220,7 @@ class AsyncTransactionBase(Block):
             try:
                 if not has_failed:
                     self._check_idle()
+                    self._check_has_all_writes()
                 elif not self._has_ended:  # Otherwise another caller may have committed the transaction.
                     self._committed = False  # Nothing is sent.
             except TransactionMisused:

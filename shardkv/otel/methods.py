@@ -24,7 +24,7 @@ from shardkv.otel.calls import (
     Tracing,
     TransactionCall,
 )
-from shardkv.otel.wrappers import wrap_background, wrap_call, wrap_lazy
+from shardkv.otel.wrappers import wrap_background, wrap_call, wrap_eager, wrap_lazy
 
 
 class Traced(NamedTuple):
@@ -94,7 +94,8 @@ METHODS: dict[tuple[type, ...], dict[str, Traced | str]] = {
         "update": Traced("lock.{}"),
     },
     (client.Queue, client.AsyncQueue): {
-        "put take wait finish retry release reinstate size stats purge put_back discard": Traced("queue.{}"),
+        "put reinstate": Traced("queue.{}", wrap_eager),
+        "take wait finish retry release size stats purge put_back discard": Traced("queue.{}"),
         "buried": Traced("queue.{}", wrap_lazy),
         "close": Traced("queue.{}", call=PrivateCall, at="_close"),
     },

@@ -6,11 +6,17 @@ would be inherited by callbacks, signal handlers and tasks, and an interruption 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import aclosing, closing
 from contextvars import copy_context
 from functools import partial, wraps
-from inspect import currentframe, isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
+from inspect import (
+    currentframe,
+    isasyncgenfunction,
+    iscoroutinefunction,
+    isgeneratorfunction,
+    markcoroutinefunction,
+)
 from types import FrameType
 from typing import Any
 
@@ -61,6 +67,27 @@ def wrap_call(method: Function, tracing: Tracing, make_call: MakeCall) -> Functi
             return result
 
     return wraps(method)(traced_async if iscoroutinefunction(method) else traced)
+
+
+def wrap_eager(method: Function, tracing: Tracing, make_call: MakeCall) -> Function:
+    """Like `wrap_call`, for a method that may add a write when it is called, before its coroutine runs."""
+    if not iscoroutinefunction(method):
+        return wrap_call(method, tracing, make_call)
+
+    def traced(instance: Any, /, *args: Any, **kwargs: Any) -> Any:
+        coroutine = method(instance, *args, **kwargs)
+        if not _needs_span(tracing, currentframe()):
+            return coroutine
+        return _await(partial(make_call, instance, args, kwargs), coroutine)
+
+    return markcoroutinefunction(wraps(method)(traced))
+
+
+async def _await(new_call: Callable[[], Call], coroutine: Coroutine[Any, Any, Any]) -> Any:
+    with new_call() as call, Attached(call.clerk_context):
+        result = await coroutine
+        call.on_result(result)
+        return result
 
 
 def wrap_lazy(method: Function, tracing: Tracing, make_call: MakeCall) -> Function:

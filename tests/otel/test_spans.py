@@ -38,6 +38,7 @@ from tests.client.both_clerks import both_clerks, done, run_with_async_clerk
 from tests.client.one_group import DONE, LOST, OneGroup
 from tests.helpers.clerk_methods import result_of
 from tests.helpers.waiting import until
+from tests.server.four_shards import against_one_group
 from tests.sim.world import in_world
 
 pytestmark = pytest.mark.versions
@@ -98,6 +99,17 @@ def test_an_error_is_recorded_without_its_message(run_scenario, traces):
         assert not [span for span in spans if "secret" in span.to_json() or span.events]
 
     run_scenario(scenario)
+
+
+@against_one_group
+async def add_a_job_without_await(group, clerk):
+    async with clerk.transaction() as tx:
+        clerk.queue("q").put("job", within=tx).close()
+    assert await clerk.count(prefix="q/") == 1
+
+
+def test_a_traced_call_with_within_adds_its_write_although_it_is_not_awaited(traces):
+    add_a_job_without_await()
 
 
 def test_a_batch_has_its_size_from_two_writes_on(clerk, traces):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import pickle
-from contextlib import redirect_stderr, suppress
+from contextlib import asynccontextmanager, closing, redirect_stderr, suppress
 from datetime import timedelta
 from io import StringIO
 from unittest import mock
@@ -24,6 +24,8 @@ from shardkv.client import (
     OutcomeUnknown,
     QueueStats,
     TransactionConflict,
+    TransactionMisused,
+    ValueTooLarge,
 )
 from shardkv.client.queues import claims, clock, search, store, worker
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH
@@ -209,6 +211,46 @@ async def test_a_job_exists_only_if_its_transaction_commits(world: World) -> Non
     await atomic.commit()
     expected = [b"from a view", b"from a transaction", b"from a batch", b"from an atomic"]
     assert payloads(await queue.take(16)) == expected
+
+
+@asynccontextmanager
+async def committing(builder):
+    with closing(builder):
+        yield builder
+        assert await builder.commit()
+
+
+@in_small_world
+async def test_a_call_with_within_that_is_not_awaited_loses_no_write(world: World) -> None:
+    clerk = world.clerk()
+    queue, orders = clerk.queue("q"), clerk.namespace("orders/")
+    for begin in (clerk.transaction, clerk.batch, lambda: committing(clerk.atomic())):
+        for view in (lambda writer: writer, orders.within):
+            async with begin() as writer:
+                queue.put("job", within=view(writer)).close()
+            (job,) = await queue.take(2, wait=0)
+            await queue.finish(job)
+            async with begin() as writer:
+                queue.reinstate(job, within=view(writer)).close()
+            assert await queue.purge() == 1
+
+            with pytest.raises(TransactionMisused, match="await that call"):
+                async with begin() as writer:
+                    writer.put("record", "")
+                    queue.put(bytes(2 << 20), within=view(writer)).close()
+            assert not await clerk.exists("record")
+
+
+@in_small_world
+async def test_an_awaited_call_with_within_adds_one_job_or_raises_its_error(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q")
+    async with clerk.transaction() as tx:
+        too_large = queue.put(bytes(2 << 20), within=tx)
+        with pytest.raises(ValueTooLarge):
+            await too_large
+        ids = await asyncio.gather(queue.put("a", within=tx), asyncio.create_task(queue.put("b", within=tx)))
+    assert [job.id for job in await queue.take(16)] == ids
 
 
 @in_world(controllers=1, replicas=1)
