@@ -22,7 +22,7 @@ from tests.helpers.refusals import assert_refused
 
 pytestmark = pytest.mark.processes
 
-# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.17.
+# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.18.
 COMMITS = (
     "0bab198",
     "5ca526b",
@@ -39,6 +39,7 @@ COMMITS = (
     "e72f703f",
     "106e0a49",
     "7331058d",
+    "3197efc44",
 )
 
 

@@ -9,7 +9,7 @@ import re
 PATTERNS = (
     # The data of the releases between the oldest one and the latest ones.
     r"compat/test_stored.py::\w+\[(5ca526b|4a9a316e|c269794b|cb076a02|cf24db20|f1bc35a4|3329b5ff|b30707a8)\]",
-    r"compat/test_stored.py::\w+\[(b8cb57b1|70cce959|2b66a464|e72f703f)\]",
+    r"compat/test_stored.py::\w+\[(b8cb57b1|70cce959|2b66a464|e72f703f|106e0a49)\]",
     r"compat/test_killed.py::test_the_move\w+\[0\.(3|9|11|14)\]",
     # Further variants of a procedure with real processes.
     r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
