@@ -16,7 +16,6 @@ from shardkv.shardctrler.access.withdrawals import Withdrawals
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
 from shardkv.shardctrler.codec import encode_change
 from shardkv.shardctrler.draft import Draft
-from shardkv.shardctrler.features import DISABLED_USERS_LEVEL
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.locating.split_merge_gate import (
@@ -30,7 +29,6 @@ from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
-from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.steps import run_in_steps
 from shardkv.wire.util.tasks import cancel
@@ -168,8 +166,6 @@ class AdminRequests:
                 planner.retain(config, rule.prefixes, rule.minutes, rule.max_bytes)  # This validates the rule.
                 if not rule.prefixes and config.retention is None:
                     return self._unchanged_reply()
-            if request.WhichOneof("op") in ("restore_accounts", "enable_users"):
-                self._check_level(DISABLED_USERS_LEVEL, "restored users")
             warning = await self.withdrawals.prepare(request) or warning
         except AdminRejection as rejected:
             return rejection_reply(rejected.kind, str(rejected))
@@ -246,12 +242,3 @@ class AdminRequests:
         except AdminRejection as rejected:
             return rejection_reply(rejected.kind, str(rejected))
         return await self._gate.propose(request)
-
-    def _check_level(self, level: int, feature: str) -> None:
-        """Raise AdminRejection unless the controllers have this level, which is above the floor."""
-        if self._machine.level < level:
-            raise AdminRejection(
-                RejectionCode.BAD_REQUEST,
-                f"{feature} need feature level {level} of the controllers: {UPGRADE_FIRST}, and then run "
-                "`shardkv admin raise-level`, which rules out a rollback",
-            )

@@ -16,7 +16,8 @@ REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can get a new owner 
 RELOCATION_LEVEL = 10  # The addresses of a group can change after it has left.
 DISABLED_USERS_LEVEL = 11  # A restore can add disabled users, and enable access control in the same step.
 WITHDRAWALS_LEVEL = 11  # Removed users and withdrawn secrets do not count towards the limit of revocations.
-FLOOR = RELOCATION_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
-LEVEL = DISABLED_USERS_LEVEL  # The highest level that this release supports.
-# What that level adds, for `shardkv status`.
-NEWEST_FEATURES = ("A restore can add users, quotas and access control.",)
+# This level adds no state. It records that the cluster has risen, so that new groups begin at their level 15.
+RISEN_GROUPS_LEVEL = 12
+FLOOR = WITHDRAWALS_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
+LEVEL = RISEN_GROUPS_LEVEL  # The highest level that this release supports.
+NEWEST_FEATURES: tuple[str, ...] = ()  # What that level adds, for `shardkv status`.

@@ -176,7 +176,7 @@ class LoadReply(_message.Message):
     def __init__(self, next_ms: _Optional[int] = ...) -> None: ...
 
 class Holdings(_message.Message):
-    __slots__ = ("group", "config_num", "shards", "hand_overs", "last_shard", "accounts", "busy", "retention", "level", "knows_level", "held", "is_recovering", "first_join", "stuck_shards")
+    __slots__ = ("group", "config_num", "shards", "hand_overs", "last_shard", "accounts", "busy", "retention", "held", "is_recovering", "first_join", "stuck_shards")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     CONFIG_NUM_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -185,8 +185,6 @@ class Holdings(_message.Message):
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     BUSY_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
-    KNOWS_LEVEL_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     IS_RECOVERING_FIELD_NUMBER: _ClassVar[int]
     FIRST_JOIN_FIELD_NUMBER: _ClassVar[int]
@@ -199,13 +197,11 @@ class Holdings(_message.Message):
     accounts: bytes
     busy: bool
     retention: _controller_pb2.Retention
-    level: int
-    knows_level: int
     held: _containers.RepeatedCompositeFieldContainer[HeldShard]
     is_recovering: bool
     first_join: int
     stuck_shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, group: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[_controller_pb2.Shard, _Mapping]]] = ..., hand_overs: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., last_shard: _Optional[int] = ..., accounts: _Optional[bytes] = ..., busy: bool = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ..., level: _Optional[int] = ..., knows_level: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldShard, _Mapping]]] = ..., is_recovering: bool = ..., first_join: _Optional[int] = ..., stuck_shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, group: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[_controller_pb2.Shard, _Mapping]]] = ..., hand_overs: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., last_shard: _Optional[int] = ..., accounts: _Optional[bytes] = ..., busy: bool = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ..., held: _Optional[_Iterable[_Union[HeldShard, _Mapping]]] = ..., is_recovering: bool = ..., first_join: _Optional[int] = ..., stuck_shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class HeldShard(_message.Message):
     __slots__ = ("shard", "start", "end", "extent_end", "epoch", "is_complete", "is_outgoing", "is_served", "source", "is_blocked", "halted_for", "skipped_keys")

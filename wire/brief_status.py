@@ -24,12 +24,7 @@ def abbreviate(status: ReplicaStatus, is_leader: bool = False) -> ReplicaStatus:
         largest = heapq.nlargest(LARGEST_SHARDS, settled, key=lambda id: shards[id].bytes)
         listed |= {id: shards[id] for id in largest}
     omitted = [shard for id, shard in shards.items() if id not in listed]
-    brief = BriefShards(
-        omitted=len(omitted),
-        omitted_size=total_size(omitted),
-        reads=sum(shard.reads for shard in shards.values()),
-        writes=sum(shard.writes for shard in shards.values()),
-    )
+    brief = BriefShards(omitted=len(omitted), omitted_size=total_size(omitted))
     # A new document does not keep the JSON from which `status` was parsed, with all of its shards.
     return ReplicaStatus(**vars(status)) | ReplicaStatus(shards=listed, brief=brief)
 

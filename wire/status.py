@@ -123,9 +123,6 @@ class BriefShards(Document):
 
     omitted: int = 0  # The number of shards that are not listed.
     omitted_size: ShardStatus = ShardStatus()  # Their size, as if they were one shard.
-    # These count the operations of all shards, including the listed ones.
-    reads: int = 0
-    writes: int = 0
 
     @property
     def sizes(self) -> list[ShardStatus]:
@@ -438,11 +435,9 @@ class NodeReport(Document):
     # The Kubernetes pod that runs the node, if any.
     pod: str = ""
     namespace: str = ""
-    can_pause: bool = False  # It is always sent as true, because commands of 0.17 read it. Delete in 0.19.
     login: list[str] | None = None  # The options with which a command logs in as this node.
     is_recovering: bool = False  # The controllers reply, but wait for `rebuild-map`.
-    # The time since the controllers' last reply, or since the node's start. A node of 0.17 sends none.
-    unanswered_seconds: int | None = None
+    unanswered_seconds: int = 0  # The time since the controllers' last reply, or since the node's start.
     lacks_space: bool = False  # The free space of its disk is below the reserve.
     replicas: list[HostedReplica] = []
     controllers: list[str] = []
@@ -468,7 +463,7 @@ class ReplicaStatus(Document):
     replica: int = 0
     role: str = ""
     leader: str = ""  # The leader's address, if it is known.
-    leader_seconds: int | None = None  # For how long it has had this leader, or none. 0.17 does not send it.
+    leader_seconds: int = 0  # For how long it has had this leader, or none.
     preferred_leader: int = 0
     term: int = 0
     commit_index: int = 0
@@ -531,8 +526,8 @@ class ReplicaStatus(Document):
     shards: dict[int, ShardStatus] = {}
     arrivals: dict[int, Arrival] = {}  # By shard. A brief status has none.
     # The reads and writes since the replica started. They include those of shards that have left.
-    total_reads: int | None = None
-    total_writes: int | None = None
+    total_reads: int = 0
+    total_writes: int = 0
     brief: BriefShards = BriefShards()  # It is empty in a full status.
     needed_free_bytes: int = 0  # A replica sends this while its compactions wait for so much free space.
     scrub: ScrubProgress = ScrubProgress()
@@ -580,8 +575,6 @@ class ReplicaStatus(Document):
     @property
     def is_past_start(self) -> bool:
         """Whether it has led, or has known no leader, for longer than a start and an election take."""
-        if self.leader_seconds is None:  # Delete in 0.19.
-            return True
         return self.leader_seconds >= START_SECONDS and (self.is_leader or not self.leader)
 
     @property

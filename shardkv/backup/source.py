@@ -76,33 +76,24 @@ class MaybeCompacted(Compacted, kind="MaybeCompacted"):
         self.silent = silent  # The addresses of the members that cannot be read.
 
 
-class ClockReply(NamedTuple):
-    """A reply with a replica's clocks, and how long after the request it arrived."""
-
-    reply: pb.LogReply
-    delay_ms: float
-
-
-async def read_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[ClockReply]:
+async def read_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[pb.LogReply]:
     """Read the clocks of all reachable replicas of a group at once. Raises AccessDenied."""
     request = pb.LogRequest(after=MAX_INDEX).SerializeToString()
-    loop = asyncio.get_running_loop()
-    began_at = loop.time()
-    deadline = began_at + CLOCK_TIMEOUT_SECONDS
+    deadline = asyncio.get_running_loop().time() + CLOCK_TIMEOUT_SECONDS
 
-    async def read(address: str) -> ClockReply | None:
+    async def read(address: str) -> pb.LogReply | None:
         try:
             body = await call_replica(dialer, address, "kv.log", request, deadline=deadline, replicas=addresses)
-            return ClockReply(pb.LogReply.FromString(body), (loop.time() - began_at) * 1000)
+            return pb.LogReply.FromString(body)
         except SourceLost, DecodeError:
             return None
 
-    return [each for each in await asyncio.gather(*map(read, addresses)) if each and each.reply.now_ms]
+    return [each for each in await asyncio.gather(*map(read, addresses)) if each and each.now_ms]
 
 
 async def wall_clocks(dialer: Dialer, addresses: Sequence[str]) -> list[int]:
     """Read the wall clocks of a group's reachable replicas, in ms. Raises AccessDenied."""
-    return [reply.now_ms for reply, _ in await read_clocks(dialer, addresses)]
+    return [reply.now_ms for reply in await read_clocks(dialer, addresses)]
 
 
 async def read_cluster_time(controller: ControllerClient, dialer: Dialer) -> int:

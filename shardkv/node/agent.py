@@ -275,7 +275,6 @@ class NodeAgent:
         return report | NodeReport(
             is_recovering=self._has_controllers and self._is_recovering,
             unanswered_seconds=int(asyncio.get_running_loop().time() - self._answered_at),
-            can_pause=True,
             lacks_space=not self._machine.spare_bytes(),
             controllers=list(self._stored.controllers),
             nodes=list(self.nodes or self._join),

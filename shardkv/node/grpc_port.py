@@ -26,10 +26,9 @@ from shardkv.wire.util.ready_probe import NO_REPLICAS, NOT_SERVING, SERVING
 
 # The backoff between two peeks at an incomplete first message. The acceptor's deadline for a login ends them.
 PEEK_SECONDS = (0.005, 1.0)
-FATAL_ALERT = b"\x15\x03\x03\x00\x02\x02"  # A TLS record that lacks only the alert's number.
-INTERNAL_ERROR, NO_APPLICATION_PROTOCOL = b"\x50", b"\x78"
-# This follows the length of a GOAWAY frame. No stream was processed, and the error is REFUSED_STREAM.
-REFUSING_GOAWAY = b"\x07" + bytes(9) + (7).to_bytes(4)
+REFUSING_ALERT = b"\x15\x03\x03\x00\x02\x02\x50"  # A TLS record with the fatal alert `internal_error`.
+# A GOAWAY frame of 8 bytes. No stream was processed, and the error is REFUSED_STREAM.
+REFUSING_GOAWAY = (8).to_bytes(3) + b"\x07" + bytes(9) + (7).to_bytes(4)
 
 
 class GrpcPort:
@@ -76,7 +75,7 @@ class GrpcPort:
         for replica in list(self._replicas):
             if await replica.send(connection):
                 return True
-        _send_last_bytes(connection, _refusal(TLS.matches(first), self.is_spare()))
+        _send_last_bytes(connection, REFUSING_ALERT if TLS.matches(first) else REFUSING_GOAWAY)
         return True
 
 
@@ -84,12 +83,3 @@ def _send_last_bytes(connection: socket.socket, data: bytes) -> None:
     with suppress(OSError):
         connection.recv(1 << 16)  # Unread data would make the peer see a reset instead of these bytes.
         connection.send(data)
-
-
-def _refusal(is_tls: bool, is_spare: bool) -> bytes:
-    """The command `health` of 0.17 reads the node's status from these bytes. Delete in 0.19: `is_spare`."""
-    if is_tls:
-        return FATAL_ALERT + (NO_APPLICATION_PROTOCOL if is_spare else INTERNAL_ERROR)
-    status = (NO_REPLICAS if is_spare else NOT_SERVING).encode()
-    length = 8 + len(status)  # The status follows the frame's stream id and error code, as its debug data.
-    return length.to_bytes(3) + REFUSING_GOAWAY + status

@@ -65,14 +65,14 @@ class LevelService(Service):
         if not marked.fit_one_entry:
             remedy = "start the previous version again, and delete or re-encode them"
             return [f"{marked.describe()}, and are too many to protect: {remedy}"]
-        obstacles = await self.upgrader.find_obstacles(LEVEL, may_skip=False) if marked.keys else []
+        obstacles = await self.upgrader.find_obstacles(FLOOR, may_skip=False) if marked.keys else []
         return [f"{marked.describe()}, and {obstacle}" for obstacle in obstacles]
 
     async def _propose_level(self, level: int) -> None:
         machine, marked_keys = self._machine, list[bytes]()
         if self._brings_versions(level):
             if self._searched_term != self._replica.term:
-                raise NotLeader()  # A leader of 0.17 may have accepted writes since the search.
+                raise NotLeader()  # A leader of an old release may have accepted writes since the search.
             marked_keys = self._marked.keys
         # A merge could have had another effect at each replica. A new group has not learned of any.
         may_have_diverged = machine.level < Feature.ORDERED_MERGES.level and machine.ownership.config_num > 0

@@ -21,7 +21,6 @@ from shardkv.state.ownership import Ownership, State
 from shardkv.state.projection import Projection
 from shardkv.state.reassignment import busy_shards
 from shardkv.wire.calls import ok_reply
-from shardkv.wire.kv.features import LEVEL
 
 
 class HoldingsService(Service):
@@ -43,7 +42,6 @@ class HoldingsService(Service):
             await self._halt(halt)
         machine = self._machine
         reply = holdings(machine.ownership, machine.incarnation, voters(self._replica))
-        reply.level = machine.level
         reply.accounts = self._host.users_copy()
         if machine.change_log.state.terms:  # The group has learned a rule, which may be an empty one.
             reply.retention.CopyFrom(machine.change_log.rule)
@@ -77,7 +75,6 @@ def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -
         config_num=ownership.config_num,
         last_shard=ownership.last_shard,
         busy=any(descriptor.restore_lock is not None for descriptor in ownership.descriptors.values()),
-        knows_level=LEVEL,  # Only controllers of 0.17 read this and `level`. Delete in 0.19.
         first_join=ownership.joins[0],
         held=_held_shards(ownership, projection),
         stuck_shards=sorted(projection.stuck),

@@ -10,7 +10,7 @@ from shardkv.client import PermissionDenied
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.shardctrler.recovery.foreign_groups import ALL_MAJORITIES_LOST
-from shardkv.wire.calls import USERS_IN_DOUBT, Code, ok_reply, parse_reply
+from shardkv.wire.calls import USERS_IN_DOUBT, Code, parse_reply
 from tests.sim.cluster.hosts import group_handler
 from tests.sim.faults.lost_data import rebuild_map
 from tests.sim.processes import CONTROLLER
@@ -151,20 +151,6 @@ async def test_a_removal_needs_a_majority_and_waits_for_its_leader(world):
     assert any(each.raft.is_leader for each in world.of(1) if each is not frozen)
     world.kill(next(each for each in world.of(1) if each is not frozen and not each.raft.is_leader))
     assert not await remove(world, "innocent") and world.controller.unconfirmed_groups == (1,)
-
-
-@secured
-async def test_a_majority_of_the_previous_release_suffices(world):
-    """Delete in 0.19."""
-
-    async def without_role(real, server, payload):
-        status = json.loads(parse_reply(await real(payload))[1])
-        return ok_reply(json.dumps({name: status[name] for name in ("users_version", "members")}).encode())
-
-    await prepare(world)
-    world.kill(await follower(world))
-    with group_handler("node.users", without_role):
-        assert await remove(world) and len(world.controller.unconfirmed) == 1
 
 
 @in_world(groups=(1, 2), shards=2, controllers=1, users=True, logins=True)

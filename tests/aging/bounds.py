@@ -81,7 +81,6 @@ PER_GROUP = map_changes(3) | {
     "Watermarks._locks": 1,
     "Archiver._last_index": 1,
     "Archiver._last_term": 1,
-    "Archiver._readings": 2,
     "ArchiverLeases.positions": 1,
     # Until it restarts, a process can look up each group that it has called. Four clerks call them here.
     "Router._former_addresses": 8,

@@ -20,7 +20,8 @@ from shardkv.wire.kv.features import Feature
 from tests.backup.archived_logs import HOUR, START, list_segments, restored
 from tests.backup.in_memory import InMemory
 from tests.doubles.dialling import Scripted
-from tests.server.feature_levels import join_as_old_group
+from tests.server.feature_levels import supporting
+from tests.sim.backups.clock_readings import ArchiverWithReadings
 from tests.sim.backups.writers import true_ms
 from tests.sim.faults.clocks import set_clocks_right
 from tests.sim.world import World, in_world
@@ -127,15 +128,17 @@ def test_a_watermark_of_another_group_or_format_is_rejected() -> None:
 
 
 @pytest.mark.costly
+@supporting(Feature.CLUSTER_TIME.level - 1)
 def test_a_restore_corrects_a_leader_that_only_the_archiver_has_seen_to_be_ahead(tmp_path) -> None:
     @in_world(groups=(), controllers=1)
     async def scenario(world: World) -> None:
-        await join_as_old_group(world, Feature.CLUSTER_TIME.level - 1)
+        await world.join(1)
+        await world.settle()
         for process in world.processes.values():
             process.skew_ms = 0
         store = InMemory()
         await Backup(world.controller, world._dialer, store, Random(1)).create()
-        work = archiver(world, store)
+        work = ArchiverWithReadings(world.controller, world._dialer, store, true_ms)
         await work.start()
         world.kill(await world.leader(1))
         (await world.leader(1)).skew_ms = 5000
@@ -149,7 +152,5 @@ def test_a_restore_corrects_a_leader_that_only_the_archiver_has_seen_to_be_ahead
         await work.run_round()
         assert await restored(store, tmp_path / "before", before_ms - 10) == {}
         assert await restored(store, tmp_path / "after", after_ms + 10) == {"k": "1"}
-        (segments,) = (await list_segments(store, world.controller.cluster)).values()
-        assert len((await segments[-1].read(store)).readings) == 2, "quiet rounds do not accumulate"
 
     scenario()

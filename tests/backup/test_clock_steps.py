@@ -7,10 +7,8 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archiving.clock_readings import MAX_DELAY_MS, reading_of
 from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes, Reading
 from shardkv.backup.history.log_samples import LogSamples, Sample
-from shardkv.backup.source import ClockReply
 from shardkv.raft.protocol.clock import ReplicatedClock
 from tests.backup.archived_logs import time_of
 
@@ -208,41 +206,3 @@ def test_a_restore_reads_on_while_a_reading_shows_that_the_leader_is_ahead():
     samples.add(Sample(2, 1, START + 5001, START + 5001))
     assert samples.has_passed_target
     assert samples.estimate().last_entry_at(START) == 1
-
-
-# ---- Taking a reading
-
-
-def reply(error_ms=0, is_leader=False, term=2, delay_ms=0, clock_ms=77):
-    fields = pb.LogReply(now_ms=START + error_ms, clock_ms=clock_ms, term=term, is_leader=is_leader)
-    return ClockReply(fields, delay_ms)
-
-
-@pytest.mark.parametrize(
-    ("replies", "replicas", "own_error_ms", "leader_error_ms"),
-    [
-        pytest.param([reply(HOUR, True), reply(), reply()], 3, HOUR, HOUR, id="on the leader's machine"),
-        pytest.param([reply(-HOUR, True), reply()], 3, 0, -HOUR, id="a replica is down"),
-        pytest.param([reply(0, True, delay_ms=MAX_DELAY_MS)], 1, TOLERANCE_MS, 0, id="one replica"),
-        pytest.param([reply(9, True, term=1), reply(0, True), reply()], 3, 0, 0, id="two leaders"),
-    ],
-)
-def test_a_reading_compares_the_leader_with_the_majority(replies, replicas, own_error_ms, leader_error_ms):
-    expected = pb.ClockReading(term=2, clock_ms=77, wall_ms=START + leader_error_ms, majority_ms=START)
-    assert reading_of(replies, replicas, START + own_error_ms) == expected
-
-
-@pytest.mark.parametrize(
-    ("replies", "replicas"),
-    [
-        pytest.param([reply(0, True)], 3, id="a minority replies"),
-        pytest.param([reply(0, True, term=1), reply(), reply()], 3, id="a deposed leader"),
-        pytest.param([reply(0, True, delay_ms=MAX_DELAY_MS + 1), reply(), reply()], 3, id="a late reply"),
-        pytest.param([reply(TOLERANCE_MS + 1, True)], 1, id="two clocks disagree"),
-        pytest.param([reply(HOUR, True), reply(-HOUR), reply()], 3, id="three clocks disagree"),
-        pytest.param([reply(0, True, clock_ms=0)], 1, id="the group has no time"),
-        pytest.param([reply(term=0)] * 3, 3, id="an older release"),
-    ],
-)
-def test_there_is_no_reading_in_case_of_doubt(replies, replicas):
-    assert reading_of(replies, replicas, START) is None

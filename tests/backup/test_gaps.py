@@ -32,7 +32,7 @@ from tests.backup.archived_logs import (
 )
 from tests.backup.in_memory import InMemory
 from tests.check.sources import ROOT
-from tests.compat.releases import code_of, run_with
+from tests.compat.releases import LAST_RELEASE, code_of, run_with
 
 
 class Site:
@@ -278,7 +278,7 @@ def test_a_backup_within_a_gap_does_not_end_it():
 
 
 @pytest.mark.processes
-def test_release_0_17_reads_an_archive_with_a_saved_watermark_without_a_warning(tmp_path, tmp_path_factory):
+def test_the_last_release_reads_an_archive_with_a_saved_watermark_without_a_warning(tmp_path, tmp_path_factory):
     async def fill():
         site = Site()
         site.store = DirectoryStore(str(tmp_path), create=True)
@@ -290,7 +290,7 @@ def test_release_0_17_reads_an_archive_with_a_saved_watermark_without_a_warning(
     asyncio.run(fill())
     assert len(list(tmp_path.rglob("watermark"))) == 2
     command = [sys.executable, "-P", "-m", "shardkv", "backup", "list", str(tmp_path), "-o", "json"]
-    old = run_with(code_of("0.17", tmp_path_factory), command)
+    old = run_with(code_of(LAST_RELEASE, tmp_path_factory), command)
     assert (old.returncode, old.stderr) == (0, "")
     new = run_with(ROOT, command)
     assert json.loads(old.stdout)[0]["archived_until"] == json.loads(new.stdout)[0]["archived_until"]

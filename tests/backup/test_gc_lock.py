@@ -181,22 +181,6 @@ async def test_a_backup_that_a_deletion_considered_abandoned_is_withdrawn(world:
     assert await catalog.list_backups(store) == []
 
 
-@in_world(groups=(1,), controllers=1, replicas=1)
-async def test_a_backup_that_loses_a_chunk_while_it_writes_its_manifest_is_withdrawn(world: World) -> None:
-    store = InMemory()
-    put = store.put
-
-    async def lose_and_put(name: str, data: bytes) -> None:
-        if name.startswith("backups/"):
-            del store.objects[min(each for each in store.objects if each.startswith("chunks/"))]
-        await put(name, data)
-
-    store.put = lose_and_put  # type: ignore[method-assign]
-    with pytest.raises(BackupError, match=r"chunks/\S+ was deleted meanwhile"):
-        await Backup(world.controller, world._dialer, store, Random(1)).create()
-    assert await catalog.list_backups(store) == []
-
-
 @pytest.mark.parametrize("rewrite", [False, True])
 def test_a_backup_that_overtakes_a_removal_is_intact(rewrite: bool) -> None:
     @in_world(groups=(1,), controllers=1, replicas=1)

@@ -243,6 +243,7 @@ KNOW_OLD_LEVELS = (
     "shardkv/state/",
     "shardctrler/machine.py",
     "shardkv/backup/",
+    "client/undo/",
     "shardkv/server/feature_levels.py",
 )
 OLD_CONTROLLER_LEVELS = {

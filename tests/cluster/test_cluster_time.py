@@ -12,7 +12,7 @@ from shardkv.server.cluster_time.voted_clock import AGREEMENT_MS
 from shardkv.state.locks import token_ceiling
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.features import Feature
-from tests.server.feature_levels import join_as_old_group, request_level
+from tests.server.feature_levels import request_level, settled_levels, supporting
 from tests.sim.backups.writers import true_ms
 from tests.sim.checks.entry_times import check_every_cut
 from tests.sim.faults.clocks import FAULTS, HOUR_MS, set_apart, set_clocks_right, wrong_clock
@@ -228,9 +228,16 @@ async def test_a_recovery_ends_although_no_other_clock_can_be_read(world):
         assert (await world.clerk().get_entry("key", timeout=30)).version > token_ceiling(before_ms)
 
 
+async def join_below_the_cluster_time(world):
+    """Until it restarts, the group serves at that level."""
+    with supporting(Feature.CLUSTER_TIME.level - 1):
+        await world.join(1)
+        assert await settled_levels(world) == {Feature.CLUSTER_TIME.level - 1}
+
+
 @in_world(groups=(), replicas=1, controllers=1)
 async def test_a_wrong_time_from_before_the_feature_level_binds_no_later_entry(world):
-    await join_as_old_group(world, Feature.CLUSTER_TIME.level - 1)
+    await join_below_the_cluster_time(world)
     world.of(CONTROLLER)[0].skew_ms = 0
     (process,) = world.of(1)
     process.skew_ms = DAY_MS
@@ -242,7 +249,7 @@ async def test_a_wrong_time_from_before_the_feature_level_binds_no_later_entry(w
 
 @in_world(groups=(), replicas=1, controllers=1)
 async def test_a_recovery_ignores_a_wrong_time_from_before_the_feature_level(world):
-    await join_as_old_group(world, Feature.CLUSTER_TIME.level - 1)
+    await join_below_the_cluster_time(world)
     world.of(CONTROLLER)[0].skew_ms = 0
     (process,) = world.of(1)
     process.skew_ms = DAY_MS

@@ -15,11 +15,13 @@ from shardkv.observe.collecting.levels import lagging_groups
 from shardkv.observe.diagnosing import levels
 from shardkv.process.cluster_wide import level_raiser
 from shardkv.raft.replica import voters
+from shardkv.server import feature_levels
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, reject
+from shardkv.wire.kv import features
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.status import ReplicaStatus
 from tests.sim import loop
@@ -44,6 +46,8 @@ class Upgrade:
         self.world = sim.World(0, sim.Settings(shards=2))
         self.upgraded = set()  # The addresses at which a process starts with this release.
         self.type = Console(self.world).type
+        for module in (features, feature_levels):  # A release need not add a level for the groups.
+            patch(module, "FLOOR", OLD[1])
         patch(levels, "PROBATION_SECONDS", HOUR)
         patch(level_raiser, "POLL_SECONDS", 1.0)
         patch(level_raiser, "IDLE_SECONDS", HOUR)

@@ -17,7 +17,7 @@ from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
 from shardkv.testing import ThrowawayCluster
 from tests.cli.commands import forget
-from tests.compat.releases import code_of, run_with
+from tests.compat.releases import LAST_RELEASE, code_of, run_with
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
@@ -69,7 +69,8 @@ def test_a_consumer_resumes_after_a_move_a_split_and_a_restart_of_everything(tmp
             assert by_key((each.key, each.value, each.previous) for each in changes) == by_key(expected)
             arguments = [",".join(cluster.controllers), token, str(len(expected))]
             old = run_with(
-                code_of("0.17", tmp_path_factory), [sys.executable, "-P", "-c", RELEASED_CONSUMER, *arguments]
+                code_of(LAST_RELEASE, tmp_path_factory),
+                [sys.executable, "-P", "-c", RELEASED_CONSUMER, *arguments],
             )
             assert old.returncode == 0, old.stderr
             assert by_key(json.loads(old.stdout)) == by_key([k.hex(), v.hex()] for k, v, _ in expected)

@@ -1,17 +1,17 @@
-"""Servers of 0.17 can be backed up during a move, and 0.17 restores that backup."""
+"""Servers of the last release can be backed up during a move, and that release restores that backup."""
 
 import pytest
 
 from bench.live import LiveCluster, attempt
-from tests.compat.releases import code_of
+from tests.compat.releases import LAST_RELEASE, code_of
 
 pytestmark = pytest.mark.processes
 
 PAIRS = {b"k%02d" % n: b"%02d" % n * 100_000 for n in range(100)}
 
 
-def test_release_0_17_restores_a_backup_from_the_middle_of_a_leave(tmp_path, tmp_path_factory, monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", str(code_of("0.17", tmp_path_factory)))
+def test_the_last_release_restores_a_backup_from_the_middle_of_a_leave(tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(code_of(LAST_RELEASE, tmp_path_factory)))
     with LiveCluster(shards=1, replicas=1, controllers=1) as cluster, cluster.clerk() as clerk:
         for key, value in PAIRS.items():
             clerk.put(key, value)

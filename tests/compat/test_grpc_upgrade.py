@@ -9,17 +9,17 @@ from bench.live import LiveCluster
 from shardkv import shardkv_pb2 as pb
 from shardkv.kv_pb2_grpc import KVStub
 from tests.compat.feature_levels import upgrade
-from tests.compat.releases import code_of
+from tests.compat.releases import LAST_RELEASE, code_of
 
 pytestmark = pytest.mark.processes
 
 KEYS = (b"\x01", b"\xf0")  # One key is in each group.
 
 
-def test_calls_are_forwarded_to_a_group_of_0_17(
+def test_calls_are_forwarded_to_a_group_of_the_last_release(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(code_of("0.17", tmp_path_factory)))
+    monkeypatch.setenv("PYTHONPATH", str(code_of(LAST_RELEASE, tmp_path_factory)))
     with LiveCluster(groups=2, replicas=1, controllers=1, shards=2) as cluster:
         monkeypatch.delenv("PYTHONPATH")
         upgrade(cluster, {(2, 0)})

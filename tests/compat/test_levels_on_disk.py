@@ -27,9 +27,9 @@ from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.state import commands, layout
-from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.features import FLOOR, LEVEL
 from tests.check.sources import ROOT
-from tests.compat.releases import code_of, run_with
+from tests.compat.releases import LAST_RELEASE, code_of, run_with
 from tests.doubles import replica_double
 
 
@@ -43,9 +43,9 @@ def test_the_last_release_rejects_the_directories_of_a_new_cluster(tmp_path_fact
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
         cluster.run("put", "account", "trial")
         plan = cluster.cluster()
-        for process in plan.processes:
+        for process in [each for each in plan.processes if not each.gid or LEVEL > FLOOR]:
             plan.kill(process)  # So the level is only in the log.
-            refused = run_with(code_of("0.17", tmp_path_factory), plan.command(process))
+            refused = run_with(code_of(LAST_RELEASE, tmp_path_factory), plan.command(process))
             assert refused.returncode == 1 and "start the newer version again" in refused.stderr
             assert refused.stderr.count("\n") == 1, "it has logged nothing, so it has not begun to serve"
 
@@ -246,10 +246,11 @@ def test_this_version_rejects_the_level_of_a_later_one(gid: int, newest: int) ->
 
 
 @pytest.mark.processes
+@pytest.mark.skipif(LEVEL == FLOOR, reason="the last release supports every level of the groups")
 def test_an_older_version_cannot_join_a_group_whose_level_it_does_not_support(
     tmp_path_factory: pytest.TempPathFactory, tmp_path: Path
 ) -> None:
-    environment = os.environ | {"PYTHONPATH": str(code_of("0.17", tmp_path_factory))}
+    environment = os.environ | {"PYTHONPATH": str(code_of(LAST_RELEASE, tmp_path_factory))}
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
         cluster.run("put", "account", "trial", "--ttl", "3600")
         address = f"127.0.0.1:{free_port_base(1)}"

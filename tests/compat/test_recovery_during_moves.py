@@ -1,12 +1,13 @@
-"""A recovery restarts the copy at a target of 0.17."""
+"""A recovery restarts the copy at a target of the last release."""
 
 from __future__ import annotations
 
 import pytest
 
 from bench.live import LiveCluster
+from shardkv.wire.kv.features import FLOOR
 from tests.compat.feature_levels import upgrade, wait_for_levels
-from tests.compat.releases import code_of
+from tests.compat.releases import LAST_RELEASE, code_of
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -14,7 +15,7 @@ pytestmark = pytest.mark.processes
 PAIRS = {b"k%04d" % n: b"%04d" % n * 250 for n in range(3000)}
 
 
-def test_a_source_that_is_recovered_during_a_move_to_0_17_keeps_every_key_of_its_survivor(
+def test_a_source_that_is_recovered_during_a_move_to_the_last_release_keeps_its_survivors_keys(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def write(pairs: dict[bytes, bytes]) -> None:
@@ -31,10 +32,10 @@ def test_a_source_that_is_recovered_during_a_move_to_0_17_keeps_every_key_of_its
     def states(gid: int) -> set[str | None]:
         return {each["shards"].get("1", {}).get("state") for each in replicas(gid)}
 
-    monkeypatch.setenv("PYTHONPATH", str(code_of("0.17", tmp_path_factory)))
+    monkeypatch.setenv("PYTHONPATH", str(code_of(LAST_RELEASE, tmp_path_factory)))
     with LiveCluster(shards=1, controllers=1) as cluster, cluster.clerk() as clerk:
         monkeypatch.delenv("PYTHONPATH")
-        wait_for_levels(cluster, {"1": {13}, "2": {13}})
+        wait_for_levels(cluster, {"1": {FLOOR}, "2": {FLOOR}})
         upgrade(cluster, {(1, 0), (1, 1), (1, 2)})
         write(PAIRS)
         cluster.run("admin", "move-rate", "0.1")
@@ -60,6 +61,6 @@ def test_a_source_that_is_recovered_during_a_move_to_0_17_keeps_every_key_of_its
         cluster.run("admin", "move-rate", "0")
         until(lambda: states(2) == {"SERVING"} and states(1) == {None}, seconds=30)
         assert dict(clerk.scan()) == PAIRS | later
-        assert {each["level"] for gid in (1, 2) for each in replicas(gid)} == {13}, (
+        assert {each["level"] for gid in (1, 2) for each in replicas(gid)} == {FLOOR}, (
             "a rollback is still possible"
         )

@@ -14,7 +14,7 @@ from bench.live import SHARDKV, attempt, free_port_base
 from shardkv import ShardClerk
 from shardkv.process.secret_file import fresh_secret, write_secrets
 from tests.check.sources import ROOT
-from tests.compat.releases import code_of
+from tests.compat.releases import LAST_RELEASE, code_of
 
 pytestmark = pytest.mark.processes
 
@@ -24,7 +24,7 @@ OLD_HOST, NEW_HOST = "localhost", "127.0.0.1"
 def test_pods_restart_one_by_one_with_new_names(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    old, secret, base = code_of("0.17", tmp_path_factory), tmp_path / "secret", free_port_base(4)
+    old, secret, base = code_of(LAST_RELEASE, tmp_path_factory), tmp_path / "secret", free_port_base(4)
     write_secrets(secret, [fresh_secret()])
     ports = {"controller": [base], "group": [base + 1, base + 2, base + 3]}
     running: dict[int, subprocess.Popen[bytes]] = {}

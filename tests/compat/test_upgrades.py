@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from bench.live import LiveCluster
-from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.features import FLOOR, LEVEL
 from tests.check.sources import ROOT
 from tests.compat.feature_levels import upgrade, wait_for_levels
-from tests.compat.releases import code_of, run_with
+from tests.compat.releases import LAST_RELEASE, code_of, run_with
 
 pytestmark = pytest.mark.processes
 
@@ -73,7 +73,7 @@ def work(cluster: LiveCluster, name: str, code: Path) -> None:
 def test_old_clients_and_old_replicas_work_with_new_ones(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = code_of("0.17", tmp_path_factory)
+    old = code_of(LAST_RELEASE, tmp_path_factory)
 
     def work_with_both_clients(name: str) -> None:
         work(cluster, f"old {name}", old)
@@ -95,7 +95,7 @@ def test_old_clients_and_old_replicas_work_with_new_ones(
 
         upgrade(cluster, {(gid, index) for gid in range(3) for index in (1, 2)})
         work_with_both_clients("after")
-        wait_for_levels(cluster, {"1": {13}, "2": {13}})
+        wait_for_levels(cluster, {"1": {FLOOR}, "2": {FLOOR}})
         cluster.run("admin", "raise-level")
         wait_for_levels(cluster, {"1": {LEVEL}, "2": {LEVEL}})
         work_with_both_clients("raised")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.backup.archiving import archiver
 from shardkv.backup.archiving.admission import Admission
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.archiving.roster import Member, Roster, Stage
 from shardkv.backup.archiving.watermarks import Watermarks
 from shardkv.backup.history import entry_times
 from shardkv.backup.history.entry_times import EntryTimes
+from shardkv.backup.history.log_samples import LogSamples
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring import restore
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
@@ -26,8 +26,8 @@ def entries_are_dated_by_the_groups_time(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(EntryTimes, "_times", lambda self: self._clock)
 
 
-def the_archiver_takes_no_readings(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(archiver, "reading_of", lambda *arguments: None)
+def a_restore_ignores_the_readings(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LogSamples, "add_readings", lambda *arguments: None)
 
 
 def the_watermark_claims_a_later_time(patch: pytest.MonkeyPatch) -> None:

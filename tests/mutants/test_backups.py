@@ -13,7 +13,7 @@ pytestmark = pytest.mark.soak
 MUTANTS = [
     (backups.entries_are_dated_by_wall_clocks, 9),
     (backups.entries_are_dated_by_the_groups_time, 19),
-    (backups.the_archiver_takes_no_readings, 9),
+    (backups.a_restore_ignores_the_readings, 9),
     (backups.the_watermark_claims_a_later_time, 0),
     (backups.a_restore_cuts_each_log_by_its_own_clock, 314),
     (backups.a_restore_aborts_prepared_transactions, 30),

@@ -12,7 +12,7 @@ import pytest
 
 from shardkv import AsyncShardClerk, ClusterReplaced, Operator, ShardClerk, ShardKVError, Tls
 from shardkv.process.secret_file import fresh_secret
-from tests.compat.releases import code_of
+from tests.compat.releases import LAST_RELEASE, code_of
 from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.loopback_nodes import HOSTS, Nodes
@@ -52,7 +52,7 @@ def test_a_cluster_that_is_founded_anew_rejects_the_running_clients(tmp_path_fac
 
     assert not run(f"certs pki --node {','.join(HOSTS)}").exit_code
     assert not run("certs pki --client --name app").exit_code
-    tls, released = Tls("pki/app.pem", "pki/app.key", "pki/ca.pem"), code_of("0.17", tmp_path_factory)
+    tls, released = Tls("pki/app.pem", "pki/app.key", "pki/ca.pem"), code_of(LAST_RELEASE, tmp_path_factory)
     with Nodes(lambda n: "--tls-cert {} --tls-key {} --tls-ca {}".format(*files(n))) as nodes:
 
         def found(data, **variables):

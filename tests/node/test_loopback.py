@@ -19,7 +19,7 @@ from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login
 from tests.cli.json_fields import NEEDS_NODES, described, fields
-from tests.compat.releases import code_of, run_with
+from tests.compat.releases import LAST_RELEASE, code_of, run_with
 from tests.harness.nursery import REAL_POPEN
 from tests.helpers.waiting import until
 from tests.node.command_line import (
@@ -98,7 +98,8 @@ def test_nodes_with_a_secret(tmp_path_factory):
         assert_fails(f"get k --controllers {addresses[0]}", "needs a login")
         assert_fails(f"put k {'v' * 101} {login}", "ValueTooLarge")
         old = run_with(
-            code_of("0.17", tmp_path_factory), [sys.executable, "-P", "-c", OLD_CLERK, addresses[2], token]
+            code_of(LAST_RELEASE, tmp_path_factory),
+            [sys.executable, "-P", "-c", OLD_CLERK, addresses[2], token],
         )
         assert old.returncode == 0, old.stderr
         newcomer = f"node --config node.toml --address 127.0.0.1 --port {spare.split(':')[1]} --data new"

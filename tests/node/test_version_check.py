@@ -17,7 +17,7 @@ from shardkv.process.options import ProcessOptions
 from shardkv.process.serving import version_check
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ReplicaStatus
 from tests.doubles import dialer_double
@@ -50,19 +50,19 @@ async def check(reply_of_c, options=FOUNDER, level=0):
         await version_check.check_member_versions(directory, options, None, Secrets(()))
 
 
-@pytest.mark.parametrize("reply", [running("0.16.0"), running("0.2.0", 0), running(""), running("0.18.0", 9)])
+@pytest.mark.parametrize("reply", [running("0.17.0"), running("0.2.0", 0), running(""), running("0.18.0", 9)])
 @pytest.mark.parametrize("options", [FOUNDER, replace(FOUNDER, gid=0), replace(LATER_MEMBER, gid=0)])
 @in_virtual_time
 async def test_an_older_member_is_named_with_the_remedy(options, reply):
-    with pytest.raises(CannotStart, match=r"c:1 runs a version before 0\.17.*stop all of them"):
+    with pytest.raises(CannotStart, match=r"c:1 runs a version before 0\.18.*stop all of them"):
         await check(reply, options)
 
 
 @pytest.mark.parametrize(
     "reply",
     [
-        running("0.17.0"),
-        running("0.18.0.dev0"),
+        running("0.18.0"),
+        running("0.19.0.dev0"),
         running("1.0"),
         reject(Code.RETRY, ""),
         Unreachable("down"),
@@ -77,7 +77,7 @@ async def test_a_recent_starting_or_dead_member_does_not_prevent_the_start(reply
 
 @in_virtual_time
 async def test_no_member_is_asked_above_the_floor():
-    await check(running("0.16.0"), level=LEVEL)
+    await check(running("0.16.0"), level=FLOOR + 1)
     with pytest.raises(CannotStart):
         await check(running("0.16.0"), level=FLOOR)
 

@@ -116,11 +116,14 @@ class LargeCluster(Dialer):
             replica=numbers[address],
             role="leader" if address == leader else "follower",
             leader=leader,
+            leader_seconds=600,
             members=Members(voters={str(number): each for each, number in numbers.items()}),
             silent_followers=[number for each, number in numbers.items() if each not in alive],
             config_num=self.config.num,
             has_nodes=not gid,
             shards=self.rows[gid],
+            total_reads=sum(row.reads for row in self.rows[gid].values()),
+            total_writes=sum(row.writes for row in self.rows[gid].values()),
         ) | ReplicaStatus(**self.extra.get(host_of(address), {}), **self.extra.get(gid, {}))
 
     def _node_list(self):

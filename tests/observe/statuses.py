@@ -16,7 +16,7 @@ CONFIG = Config.of(
     [Shard(1, b"", b"m", 1, 1, 1), Shard(2, b"m", b"", 2, 2, 2)],
     [Group(1, ("a:1", "d:1")), Group(2, ("b:1",))],
 )
-FOLLOWER = {"role": "follower", "config_num": 2}
+FOLLOWER = {"role": "follower", "leader_seconds": 600, "config_num": 2}
 
 
 def parsed(replicas: Documents) -> Statuses:
@@ -27,9 +27,13 @@ def overview_of(config: Config, controllers: Documents, groups: Mapping[int, Doc
     return Overview(config, parsed(controllers), {gid: parsed(group) for gid, group in groups.items()})
 
 
+def totals_of(rows: Mapping[str, Mapping[str, Any]]) -> dict[str, int]:
+    return {f"total_{kind}": sum(row.get(kind, 0) for row in rows.values()) for kind in ("reads", "writes")}
+
+
 def leader(shards: dict[int, dict[str, Any]]) -> dict[str, Any]:
     rows = {str(shard): {"state": "SERVING", "epoch": shard} | row for shard, row in shards.items()}
-    return {"role": "leader", "config_num": 2, "shards": rows}
+    return {"role": "leader", "leader_seconds": 600, "config_num": 2, "shards": rows, **totals_of(rows)}
 
 
 def cluster(**replicas: dict[str, Any] | None) -> Overview:

@@ -47,7 +47,7 @@ from shardkv.wire.rpc.status import fetch_status
 from tests.check.sources import ROOT
 from tests.doubles.dialling import Scripted
 from tests.observe.scraping import scrape
-from tests.observe.statuses import overview_of, parsed
+from tests.observe.statuses import overview_of, parsed, totals_of
 from tests.sim.loop import run as in_virtual_time
 
 pytestmark = pytest.mark.versions
@@ -426,7 +426,7 @@ def test_shards_that_a_restore_has_closed_are_a_problem_with_advice() -> None:
 
 def status_of(role: str, latency: list[int], **shards: dict[str, object]) -> dict[str, Any]:
     rows = {shard.removeprefix("s"): {"state": "SERVING", **row} for shard, row in shards.items()}
-    return {"role": role, "term": 1, "latency": {"writes": latency}, "shards": rows}
+    return {"role": role, "term": 1, "latency": {"writes": latency}, "shards": rows, **totals_of(rows)}
 
 
 def test_load_is_the_difference_between_two_overviews() -> None:

@@ -92,7 +92,7 @@ def test_a_replica_belongs_to_the_nearest_node_below_its_port_and_only_its_host_
 
 def member(voters, outgoing="", **fields):
     voters, outgoing = ({str(ord(host)): f"{host}:4" for host in hosts} for hosts in (voters, outgoing))
-    return ReplicaStatus(members=Members(voters=voters, outgoing=outgoing), **fields)
+    return ReplicaStatus(members=Members(voters=voters, outgoing=outgoing), leader_seconds=600, **fields)
 
 
 def group_on(hosts, **statuses):
@@ -152,7 +152,7 @@ def test_a_replica_that_rejects_the_login_is_alive():
 @pytest.mark.parametrize("is_missing", [False, True])
 def test_empty_controllers_are_offered_only_if_no_directory_of_a_controller_is_left(is_missing):
     hosted = HostedReplica(address="a:2", directory="/a", is_missing=is_missing, failure="it has exited")
-    reports = {"a:1": NodeReport(address="a:1", is_member=True, replicas=[hosted])}
+    reports = {"a:1": NodeReport(address="a:1", is_member=True, replicas=[hosted], unanswered_seconds=600)}
     overview = Overview(Config(), dict.fromkeys(["a:2", "b:2", "c:2"]), reports=reports)
     overview.failure = ControllerUnavailable("no reply")
     assert any("init --recover" in problem for problem in problems(overview)) == is_missing

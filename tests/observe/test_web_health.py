@@ -87,12 +87,6 @@ def test_the_history_is_bounded_and_rounded_for_a_user_with_prefixes() -> None:
     assert filter_for_user(overview, loads, tenant)[1][0].writes == 2000
 
 
-def test_a_shard_that_leaves_a_group_causes_no_dip_in_its_rate() -> None:
-    tracker = LoadTracker()
-    tracker.update(cluster(a1=leader({1: {"writes": 100}, 2: {"state": "LENDING", "writes": 900}})), 0.0)
-    assert tracker.update(cluster(a1=leader({1: {"writes": 150}})), 1.0)[1].writes == 50
-
-
 @in_world(groups=(1, 2), controllers=1, shards=2, auto="off")
 async def test_the_rates_count_every_operation_of_a_shard_whose_move_ends_between_two_samples(world):
     async def sample(now):

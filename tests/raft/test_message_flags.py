@@ -22,17 +22,16 @@ def round_trip(message):
         AppendEntries(0, 0, (), 0, 7, quiescent=True),
         AppendEntries(0, 0, (), 0, 7, skip_reply=True),
         AppendReply(True, 0, 7, quiescent=True),
-        AppendReply(True, 2, 7, awaits_commits=True),
+        AppendReply(True, 1, 7, awaits_commits=True),
     ],
 )
 def test_a_flag_arrives_and_leaves_the_read_round_unchanged(message):
     assert round_trip(message) == message
 
 
-def test_a_wish_for_commits_yields_to_a_report_of_low_space_and_to_an_almost_empty_log():
+def test_a_wish_for_commits_yields_to_a_report_of_low_space():
     low = AppendReply(True, 5, 7, low_on_space=True, is_only_low=True)
     assert round_trip(replace(low, awaits_commits=True)) == low
-    assert round_trip(AppendReply(True, 1, 7, awaits_commits=True)) == AppendReply(True, 1, 7)
 
 
 def test_the_shortest_remembered_delay_arrives():

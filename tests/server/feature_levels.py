@@ -8,9 +8,10 @@ from contextlib import contextmanager
 from unittest import mock
 
 from shardkv.server import feature_levels
+from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.group import GroupServer
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import FLOOR, LEVEL, Feature
 from shardkv.wire.status import ReplicaStatus
 from tests.sim.world import Process, World
 
@@ -18,8 +19,13 @@ from tests.sim.world import Process, World
 @contextmanager
 def supporting(level: int) -> Iterator[None]:
     """Make every replica report this level as its highest. Those that start meanwhile also serve at it."""
-    status = GroupServer.status
+    status, now_ms = GroupServer.status, ClusterTime.now_ms
+
+    def released_now_ms(self: ClusterTime) -> int:
+        return now_ms(self) if level >= Feature.CLUSTER_TIME.level else self._replica.wall_ms()
+
     with (
+        mock.patch.object(ClusterTime, "now_ms", released_now_ms),
         mock.patch.object(
             GroupServer, "status", lambda *args: status(*args) | ReplicaStatus(knows_level=level)
         ),

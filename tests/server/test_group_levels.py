@@ -178,7 +178,9 @@ async def test_an_older_member_blocks_all_changes_and_is_named(world: World) -> 
 
 @in_empty_world()
 async def test_an_operator_raises_the_level_once_all_replicas_run_and_support_it(world: World) -> None:
-    await join_as_old_group(world, FLOOR)
+    with supporting(LEVEL - 1):
+        await world.join(1)
+        assert await settled_levels(world) == {LEVEL - 1}
     leader = await world.leader(1)
     follower = next(process for process in world.of(1) if process is not leader)
     await asyncio.sleep(1)
@@ -190,9 +192,9 @@ async def test_an_operator_raises_the_level_once_all_replicas_run_and_support_it
     code, reason = await request_level(leader)
     assert code is Code.BAD_REQUEST and f"{follower.address} does not reply" in reason
     await world.start(follower)
-    assert await settled_levels(world) == {FLOOR}, "a rejected request has no later effect"
+    assert await settled_levels(world) == {LEVEL - 1}, "a rejected request has no later effect"
 
-    assert await request_level(leader) == (Code.OK, str(FLOOR))
+    assert await request_level(leader) == (Code.OK, str(LEVEL - 1))
     assert await settled_levels(world) == {LEVEL}
     world.kill(follower)
     assert await request_level(leader) == await request_level(leader, 1) == (Code.OK, str(LEVEL))

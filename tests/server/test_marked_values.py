@@ -72,7 +72,7 @@ async def test_values_and_ttls_outlast_the_rise_a_restart_and_a_move(world):
 
 
 @in_empty_world
-async def test_a_member_of_0_17_holds_up_that_rise_and_the_status_names_the_keys(world):
+async def test_an_older_member_holds_up_that_rise_and_the_status_names_the_keys(world):
     clerk, status = await fill_old_group(world), GroupServer.status
     with mock.patch.object(GroupServer, "status", lambda *args: status(*args) | ReplicaStatus(knows_level=13)):
         await upgrade(world)

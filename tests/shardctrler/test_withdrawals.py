@@ -20,7 +20,6 @@ from shardkv.admin.backups.restore_settings import (
 from shardkv.process.certificates import Authority
 from shardkv.process.cluster_wide import lingering_access
 from shardkv.process.cluster_wide.lingering_access import RETRY_SECONDS, LingeringAccess
-from shardkv.process.cluster_wide.revocation_checks import check_name_is_free
 from shardkv.process.secret_file import fresh_secret
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import MAX_REVOCATIONS, NO_TOKEN, Accounts
@@ -238,14 +237,6 @@ async def test_a_certificate_from_before_a_removal_never_logs_in_as_a_later_user
             assert not logs_in(accounts, "ann", removed_ms) and logs_in(accounts, "ann", removed_ms + 1)
             assert logs_in(accounts, "ann", None), "a token needs no new certificate"
             assert logs_in(accounts, "root", 0)
-
-        # Delete in 0.19.
-        server = cluster.servers[0]
-        await check_name_is_free(server, server.outward_dialer, "ann")
-        world.of(1)[0].server.host.status = lambda: ReplicaStatus(version="0.17.0")
-        await check_name_is_free(server, server.outward_dialer, "bob")
-        with pytest.raises(AdminRejection, match="certificates of the removed user"):
-            await check_name_is_free(server, server.outward_dialer, "ann")
 
 
 def test_only_our_own_certificates_are_known_to_be_backdated(tmp_path):

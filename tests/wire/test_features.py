@@ -3,6 +3,7 @@
 import re
 
 from shardkv.process.serving.version_check import PREVIOUS_RELEASE
+from shardkv.shardctrler import features as controller_features
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import FLOOR, FRAME_VERSIONS, LEVEL, RELEASE_LEVELS, Feature
 from tests.check.sources import ROOT
@@ -25,6 +26,11 @@ def test_levels_ascend_without_gaps_to_the_newest_frame_version():
     assert levels == sorted(levels) and set(levels) == set(range(1, LEVEL + 1))
     assert all(FRAME_VERSIONS[feature.level] == feature.frame_version for feature in Feature)
     assert FRAME_VERSIONS[LEVEL] == frames.VERSION
+
+
+def test_a_new_level_of_the_groups_has_one_of_the_controllers():
+    """Otherwise a group that joins during an upgrade would begin at the new level, and prevent a rollback."""
+    assert LEVEL == FLOOR or controller_features.LEVEL > controller_features.FLOOR
 
 
 def test_the_floor_is_the_level_of_the_previous_release():

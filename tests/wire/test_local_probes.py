@@ -128,20 +128,7 @@ def test_a_plain_health_check_needs_the_files_that_it_is_given(server):
 def test_every_status_is_the_same_inside_tls(server, status):
     server.status.return_value = status
     assert probe.check(server.address, 30, server.tls.client()) == status
-    assert server.listener.acceptor.status().handshakes_begun == (2 if status == "NOT_SERVING" else 1)
-
-
-@pytest.mark.parametrize(
-    ("is_usable", "is_spare", "status"),
-    [(True, False, "SERVING"), (False, False, "NOT_SERVING"), (False, True, "NO_REPLICAS")],
-)
-def test_a_node_of_0_17_shows_its_status_only_to_a_probe_that_offers_http2(server, is_usable, is_spare, status):
-    server.status.side_effect = ["NOT_SERVING", "SERVING"]  # The second reply is that of its replica.
-    if not is_usable:
-        port = GrpcPort()
-        port.is_spare = lambda: is_spare
-        server.listener.acceptor.divert = port.divert
-    assert probe.check(server.address, 30, server.tls.client()) == status
+    assert server.listener.acceptor.status().handshakes_begun == 1
 
 
 def test_a_probe_uses_tls_if_the_server_rejects_it_without(server, monkeypatch):
@@ -203,12 +190,10 @@ def test_a_node_has_the_status_of_its_replicas(is_usable, is_spare, status):
         asyncio.run(main(stack))
 
 
-@pytest.mark.parametrize(("is_spare", "status"), [(False, b"NOT_SERVING"), (True, b"NO_REPLICAS")])
-def test_a_node_without_a_usable_replica_gives_grpc_the_same_status(is_spare, status):
+def test_a_node_without_a_usable_replica_sends_grpc_one_goaway_frame():
     port = GrpcPort()
-    port.is_spare = lambda: is_spare
     client, accepted = socket.socketpair()
     with client, accepted:
         client.send(HTTP2_PREFACE)
         assert asyncio.run(port.divert(accepted))
-        assert client.recv(100, socket.MSG_DONTWAIT).endswith(status)
+        assert client.recv(100, socket.MSG_DONTWAIT).hex() == "000008070000000000" + "00000000" + "00000007"

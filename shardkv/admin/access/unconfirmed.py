@@ -30,6 +30,5 @@ def unconfirmed_warning(controller: ControllerClient) -> str:
         return ""
     return (
         f"the change is made, but is not confirmed by {', '.join(controller.unconfirmed)}. A process uses the "
-        "earlier users and permissions until it hears from its group, or in release 0.17 from the controllers: "
-        "see `shardkv status`"
+        "earlier users and permissions until it hears from its group: see `shardkv status`"
     )

@@ -8,7 +8,6 @@ archive is complete. Begin with `archiver.py`:
     admission.py        opens and closes the groups' watermarks as the roster changes
     watermarks.py       writes the watermarks
     leases.py           makes the replicas keep the entries that are not stored yet
-    clock_readings.py   compares a leader's clock with that of its group's majority
 
 It may import `backup/*.py`, `backup/history/`, `backup/retention/`, `backup/stores/`, `observe/`, `raft/`,
 `shardctrler/` and `wire/`.

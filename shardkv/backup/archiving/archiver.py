@@ -28,7 +28,6 @@ from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.archiving.admission import Admission
-from shardkv.backup.archiving.clock_readings import reading_of
 from shardkv.backup.archiving.leases import ArchiverLeases
 from shardkv.backup.archiving.roster import QUERY_TIMEOUT_SECONDS as QUERY_TIMEOUT_SECONDS
 from shardkv.backup.archiving.roster import Member, Roster, Stage
@@ -134,8 +133,6 @@ class Archiver:
         # The index and term of the last archived entry, for the newest series of each group.
         self._last_index: dict[ArchivedGroup, int] = {}
         self._last_term: dict[ArchivedGroup, int] = {}
-        # These readings of each group's clocks go into its next segment.
-        self._readings: dict[ArchivedGroup, list[pb.ClockReading]] = {}
         # This has each group with a gap or a fork, by its first series.
         self.breaks: dict[ArchivedGroup, Break] = {}
         self.round_failure: Exception | None = None  # Why the last round has missed a group, if it has.
@@ -486,7 +483,7 @@ class Archiver:
         last = self._last_index.get(group, 0)
         count = gap_after = 0
         # The next call has a read barrier, so this round gets everything that is acknowledged by now.
-        time_ms = await self._read_clocks(group, addresses)
+        time_ms = await self._read_clocks(addresses)
         clock_ms = reply.clock_ms
         # The task ends where the log ends at that call, or else a migration into this group would keep its
         # watermark from advancing for as long as it runs.
@@ -631,26 +628,20 @@ class Archiver:
         self._last_index[group] = after
         self._newest[group.first_series] = group
 
-    async def _read_clocks(self, group: ArchivedGroup, addresses: tuple[str, ...]) -> int:
-        """Take a reading of the group's clocks.
+    async def _read_clocks(self, addresses: tuple[str, ...]) -> int:
+        """The group's cluster time.
 
-        Returns the cluster time. If the group has none, it returns the median of its clocks and this machine's,
-        so that one wrong clock does not matter.
+        A replica has none until it has risen to the floor, or replayed its log. If no other replies, this is
+        the median of their clocks and this machine's, so that one wrong clock does not matter.
         """
         own_ms = self._wall_ms()
         replies = await read_clocks(self._dialer, addresses)
-        if cluster_times := [reply.now_ms for reply, _ in replies if reply.has_cluster_time]:
-            return median_low(cluster_times)  # The entries need no correction, and so no reading.
-        # The rest serves only groups at level 13. Delete in 0.19.
-        reading = reading_of(replies, len(addresses), own_ms)
-        if reading is not None:
-            # A quiet group gets no segments. Its next entries need only the readings on both sides of them.
-            previous = self._readings.get(group, [])[-1:]
-            self._readings[group] = [*previous, reading]
-        return median_low([own_ms, *(reply.now_ms for reply, _ in replies)])
+        if cluster_times := [reply.now_ms for reply in replies if reply.has_cluster_time]:
+            return median_low(cluster_times)
+        return median_low([own_ms, *(reply.now_ms for reply in replies)])
 
     async def _put_segment(self, group: ArchivedGroup, entries: Sequence[pb.LoggedEntry]) -> None:
-        content = pb.LogChunk(entries=entries, readings=self._readings.pop(group, [])).SerializeToString()
+        content = pb.LogChunk(entries=entries).SerializeToString()
         digest, stored = await asyncio.to_thread(self._store.pack, content)
         segment = Segment(self._cluster, group, entries[0].index, entries[-1].index, digest)
         await self._store.put(segment.name, stored)

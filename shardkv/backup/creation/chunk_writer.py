@@ -84,11 +84,6 @@ class ChunkWriter:
         await self._store.sync(self._reused)
         return sum(sizes[chunk_name(digest)] for digest in digests)
 
-    async def find_missing(self, digests: Collection[str]) -> list[str]:
-        """The names of those of these chunks that the store lacks now."""
-        sizes = await self._list_sizes()
-        return sorted(name for name in map(chunk_name, digests) if name not in sizes)
-
     async def _list_sizes(self) -> dict[str, int]:
         return {found.name: found.size async for found in self._store.list("chunks/")}
 

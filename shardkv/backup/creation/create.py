@@ -149,12 +149,6 @@ class Backup:
                 f"{self._store.url}: backup aborted: a concurrent `backup delete` considered it abandoned and "
                 "may have removed its chunks. Run the backup again"
             )
-        # A deletion of 0.17 gives no notice of its removals if the store is full. Delete in 0.19.
-        if missing := await self._chunks.find_missing(manifest.digests()):
-            await self._store.delete(manifest_name(manifest.id))
-            raise BackupError(
-                f"{self._store.url}: backup aborted: {missing[0]} was deleted meanwhile. Run the backup again"
-            )
 
     async def _store_users(self) -> str:
         """Store the controller's state, and return its digest, or "" if it is omitted.

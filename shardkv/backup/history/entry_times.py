@@ -17,8 +17,8 @@ unless there is a contradiction, so a log that correct clocks have written is da
 
 An *anchor* is a sample without an entry, whose wall time several machines agree on. `log_reader.py` adds
 one for the backup, and one for the *watermark*: the record of the time up to which the archive is complete.
-A *reading* is a sample of the leader that the archiver has compared with the other machines' clocks
-(`archiving/clock_readings.py`), so its error is known. Archives of releases up to 0.9 have none.
+A *reading* is a sample of the leader that the archiver has compared with the other machines' clocks, so its
+error is known. Only the archivers of 0.10 to 0.18 took readings.
 
 The estimate has four steps:
 

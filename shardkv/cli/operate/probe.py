@@ -138,12 +138,10 @@ def _invalid_reply(address: str, reply: bytes) -> NoReply:
     return NoReply(f"{address} does not answer: {reason}")
 
 
-def _request(
-    address: str, timeout: float, tls: SSLContext | None, request: bytes, protocols: Sequence[str] = ()
-) -> bytes:
+def _request(address: str, timeout: float, tls: SSLContext | None, request: bytes) -> bytes:
     """Send a request over a new connection, and return the reply. Raises NoReply."""
     try:
-        with _connect(address, timeout, tls, protocols) as connection:
+        with _connect(address, timeout, tls) as connection:
             return _exchange(connection, request)
     except (OSError, ValueError) as error:
         raise _no_reply(address, timeout, error) from error
@@ -155,20 +153,7 @@ def _request_status(address: str, timeout: float, tls: SSLContext | None) -> str
     status = _decode_status(reply)
     if status is None:
         raise _invalid_reply(address, reply)
-    if status == NOT_SERVING and tls is not None:
-        return _request_status_of_old_node(address, timeout, tls)
     return status
-
-
-def _request_status_of_old_node(address: str, timeout: float, tls: SSLContext) -> str:
-    """Inside TLS, a node of 0.17 always replies NOT_SERVING. Delete in 0.19.
-
-    But it passes a connection that offers HTTP/2 to a usable replica, or says by an alert that it is a spare.
-    """
-    try:
-        return _decode_status(_request(address, timeout, tls, LIVENESS_REQUEST, ["h2"])) or NOT_SERVING
-    except NoReply as error:
-        return NO_REPLICAS if "alert no application protocol" in str(error) else NOT_SERVING
 
 
 def _request_readiness(address: str, timeout: float, tls: SSLContext | None) -> str:
@@ -196,16 +181,13 @@ def _decode_readiness(reply: bytes) -> str | None:
     return None
 
 
-def _connect(
-    address: str, timeout: float, tls: SSLContext | None = None, protocols: Sequence[str] = ()
-) -> socket.socket:
-    """Open a connection. With TLS, it offers `protocols` by ALPN. Raises OSError, ValueError."""
+def _connect(address: str, timeout: float, tls: SSLContext | None = None) -> socket.socket:
+    """Open a connection. Raises OSError, ValueError."""
     host, port = split_address(address)
     plain = _open_socket(host, port, timeout)
     if tls is None:
         return plain
     with plain:  # The TLS socket takes over the descriptor, so this closes it only after a failure.
-        tls.set_alpn_protocols(protocols)
         return tls.wrap_socket(plain, server_hostname=host)
 
 

@@ -15,14 +15,13 @@ from operator import sub
 from typing import NamedTuple
 
 from shardkv.observe.collecting.overview import Overview
-from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.brief_status import total_size
 from shardkv.wire.calls import BUCKETS
 from shardkv.wire.status import ReplicaStatus, ShardStatus, reachable
 from shardkv.wire.util.steps import Steps, run_at_once
 
 KINDS = ("reads", "writes")
-ALL_SHARDS = 0  # This stands for a shard in counters that have only sums.
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +65,7 @@ def percentile(counts: Sequence[int], quantile: float) -> float | None:
 class _Counters(NamedTuple):
     """The counters of one replica, by kind."""
 
-    # A replica of 0.17 may report only a count for each shard. A sum over those would shrink when a shard
-    # leaves, which would look like a restart.
-    operations: dict[str, dict[ShardId, int]]
+    operations: dict[str, int]
     latency: dict[str, list[int]]
 
 
@@ -130,26 +127,18 @@ def _counters_of(status: ReplicaStatus) -> _Counters:
     """Writes count only at the leader, because every replica applies them."""
     kinds = KINDS if status.is_leader else ("reads",)
     totals = {"reads": status.total_reads, "writes": status.total_writes}
-    if status.total_reads is not None:
-        return _Counters({kind: {ALL_SHARDS: totals[kind] or 0} for kind in kinds}, status.latency)
-    # The rest is for replicas of 0.17, whose rates miss a shard as it moves. Delete in 0.19.
-    if status.brief:
-        return _Counters({kind: {ALL_SHARDS: getattr(status.brief, kind)} for kind in kinds}, status.latency)
-    served = {id: shard for id, shard in status.shards.items() if shard.state not in ("PULLING", "FROZEN")}
-    operations = {kind: {id: getattr(shard, kind) for id, shard in served.items()} for kind in kinds}
-    return _Counters(operations, status.latency)
+    return _Counters({kind: totals[kind] for kind in kinds}, status.latency)
 
 
 def _increases(old: _Counters, new: _Counters) -> list[_Increase]:
     increases = []
     for kind in KINDS:
-        before, after = old.operations.get(kind, {}), new.operations.get(kind, {})
-        operations = [after[shard] - before[shard] for shard in before.keys() & after.keys()]
-        latency = list(map(sub, new.latency.get(kind, ()), old.latency.get(kind, ())))
-        if min(operations + latency, default=0) < 0:
-            return []  # The replica has restarted.
         is_counted = kind in old.operations and kind in new.operations
-        increases.append(_Increase(kind, sum(operations) if is_counted else None, latency))
+        operations = new.operations[kind] - old.operations[kind] if is_counted else None
+        latency = list(map(sub, new.latency.get(kind, ()), old.latency.get(kind, ())))
+        if min([operations or 0, *latency]) < 0:
+            return []  # The replica has restarted.
+        increases.append(_Increase(kind, operations, latency))
     return increases
 
 

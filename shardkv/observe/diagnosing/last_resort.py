@@ -32,7 +32,7 @@ def may_give_up(overview: Overview, gid: Gid) -> bool:
     if controllers := reachable(overview.controllers).values():
         return not any(gid in status.recent_groups for status in controllers)
     waits = [report.unanswered_seconds for report in overview.reports.values() if report]
-    return all(seconds is None or seconds >= START_SECONDS for seconds in waits)
+    return all(seconds >= START_SECONDS for seconds in waits)
 
 
 def is_new_and_unneeded(overview: Overview, gid: Gid) -> bool:

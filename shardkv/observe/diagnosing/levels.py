@@ -68,7 +68,8 @@ def _processes(overview: Overview) -> Iterator[tuple[str, ReplicaStatus | Backup
     for gid in (0, *sorted(overview.groups)):
         for address, status in (overview.replicas(gid) | overview.learners.get(gid, {})).items():
             yield f"the replica of {name_of(gid)} at {address}", status, newest_level(gid)
-    records = [each.backups["archive"] for each in _upgraded_controllers(overview) if "archive" in each.backups]
+    controllers = reachable(overview.controllers).values()
+    records = [each.backups["archive"] for each in controllers if "archive" in each.backups]
     announced = [record for record in records if record.period_age_ms is not None]
     # A controller that was down has missed announcements, so the latest one counts.
     latest = min(announced, key=lambda record: record.period_age_ms or 0, default=None)
@@ -76,13 +77,9 @@ def _processes(overview: Overview) -> Iterator[tuple[str, ReplicaStatus | Backup
         yield "the archiver", latest, LEVEL
 
 
-def _upgraded_controllers(overview: Overview) -> list[ReplicaStatus]:
-    """Controllers of 0.17 report neither the hold nor the archiver's release. Delete in 0.19."""
-    return [each for each in reachable(overview.controllers).values() if each.knows_level >= newest_level(0)]
-
-
 def _hold_seconds(overview: Overview) -> float:
-    newest = max(_upgraded_controllers(overview), key=lambda status: status.applied_index, default=None)
+    controllers = reachable(overview.controllers).values()
+    newest = max(controllers, key=lambda status: status.applied_index, default=None)
     return newest.level_hold_seconds if newest else 0.0
 
 
@@ -135,9 +132,9 @@ def format_blockers(blockers: list[str]) -> str:
 
 
 def _format_levels(overview: Overview) -> str:
-    """For example, "controllers 10, groups 13" or "controllers 10, groups 13 (1-3) and 14 (4)"."""
+    """For example, "controllers 11, groups 14" or "controllers 12, groups 14 (1-3) and 15 (4)"."""
     levels = levels_in(overview)
-    of_controllers = levels.pop(0, 0) or "unknown"  # Controllers of 0.17 do not report it. Delete in 0.19.
+    of_controllers = levels.pop(0, "unknown")
     distinct = sorted(set(levels.values()))
     parts = [str(level) for level in distinct]
     if len(distinct) > 1:

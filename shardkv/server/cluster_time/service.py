@@ -44,7 +44,7 @@ MAX_HIDDEN_LEAD_MS = 2000
 
 
 class ClusterTime(Service):
-    """One replica's hybrid logical clock. Below `Feature.CLUSTER_TIME`, it returns the replica's wall time."""
+    """One replica's hybrid logical clock. It dates the entries from the rise to `Feature.CLUSTER_TIME` on."""
 
     def __init__(
         self, replica: Replica, machine: ShardMachine, dialer: Dialer, controllers: Sequence[str]
@@ -85,8 +85,6 @@ class ClusterTime(Service):
 
     def now_ms(self) -> int:
         """The present, for readers. No applied entry is dated later, unless most clocks have been ahead."""
-        if not self._machine.has_cluster_time:  # Only a group at level 13 lacks it. Delete in 0.19.
-            return self._replica.wall_ms()
         if not self._physical.has_voted:
             return max(self._unvoted_ms(), self._machine.wall_ms)
         physical_ms, logged_ms = self._physical.now_ms(), self._machine.wall_ms

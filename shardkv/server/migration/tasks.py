@@ -347,9 +347,7 @@ class LeaderTasks:
                 continue  # The target may have been recovered since it replied, and now rely on this copy.
             reply = pb.ServesReply.FromString(body or b"")
             self._time.observe(reply.log_time_ms)
-            # Below that level, a replica of 0.17 would ignore the flag. Delete in 0.19.
-            can_flag_loss = self._machine.has_cluster_time
-            after_loss = reply.after_loss and can_flag_loss
+            after_loss = reply.after_loss
             if reply.yes:
                 await self._replica.propose(commands.release(shard, epoch))
             elif reply.given_up and descriptor.is_returning:
@@ -373,7 +371,7 @@ class LeaderTasks:
                 )
                 if descriptor.is_returning and await self._tracker.is_peer_lost(descriptor):
                     await self._take_back(
-                        commands.take_back(shard, epoch, descriptor.attempt, can_flag_loss), shard, epoch
+                        commands.take_back(shard, epoch, descriptor.attempt, after_loss=True), shard, epoch
                     )
                     continue
                 if body is not None:  # Perhaps only the replica that replied lags behind.

@@ -19,10 +19,10 @@ class PeerRecoveries:
         self._terms: dict[Gid, Term] = {}
 
     def on_announced(self, gid: Gid, term: Term) -> None:
-        """Record that this group is recovering in this term. Release 0.17 sends 0 for both. Delete in 0.19.
+        """Record that this group is recovering in this term.
 
         A repetition does not count, or two recovering groups could interrupt each other for ever.
         """
-        if not gid or self._terms.get(gid) != term:
+        if self._terms.get(gid) != term:
             self._terms[gid] = term
             self.count += 1

@@ -53,7 +53,6 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import START, ShardDescriptor, State
 from shardkv.state.projection import Projection
 from shardkv.wire.calls import Code
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
@@ -151,7 +150,7 @@ class Reconciler:
             if newer and not is_replaced:
                 return  # The map may have been rebuilt during the call, with migrations that `config` lacks.
             self._found.horizon = config.num
-        if self.machine.has_cluster_time and not self.machine.recovered_through:
+        if not self.machine.recovered_through:
             # `shardkv recover` has only its own machine's clock, so it has left the new floors to this leader.
             await self.time.require_vote()
             await self.replica.propose(commands.skip_tokens(commands.Skip.FINAL))
@@ -359,8 +358,7 @@ class Reconciler:
     async def _skip_step(self, descriptor: ShardDescriptor) -> bool:
         shard, epoch = descriptor.shard, descriptor.epoch
         if descriptor.state is State.PULLING:
-            # A replica of 0.17 would ignore the flag, hence the check of the level. Delete in 0.19.
-            step = commands.empty(shard, epoch, is_skip=self.machine.level >= Feature.SKIPPED_KEYS.level)
+            step = commands.empty(shard, epoch, is_skip=True)
         elif descriptor.state is State.LENDING:
             step = commands.freeze(shard, epoch, descriptor.attempt)
         else:

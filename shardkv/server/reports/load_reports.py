@@ -170,8 +170,7 @@ class LoadReporter(Service):
         """Report this window's reads to the leader, if there were any."""
         report = report_reads(self._machine, now - self._reset_at, OPTIONS.max_sampled_shards)
         leader = self._replica.leader_address if report.shards and not self._replica.is_leader else ""
-        # Below that level, the leader may be of 0.17, and would log the call as denied. Delete in 0.19.
-        if leader and self._machine.has_cluster_time:
+        if leader:
             payload = report.SerializeToString()
             self._dialer.start_call(leader, "shard.reads", payload, CALL_SECONDS, lambda reply: None)
 

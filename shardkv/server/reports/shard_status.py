@@ -47,7 +47,6 @@ class ShardStatusService(Service):
         status.total_reads, status.total_writes = reads, writes
         if request.is_brief:
             status = abbreviate(status, self._replica.is_leader)
-            status.brief.reads, status.brief.writes = reads, writes
         elif not request.visibility.prefixes and (arrivals := self._tasks.arrivals()):
             status.arrivals = arrivals  # Their sizes would tell a restricted user about the keys of others.
         self._add_boundaries(status.shards)

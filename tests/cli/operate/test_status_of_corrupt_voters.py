@@ -25,7 +25,8 @@ def shown(replies, has_nodes, gid=1, outgoing=None):
     voters = {str(number): f"{host}:4" for number, host in enumerate("abcde"[: len(replies)], 1)}
     members = {"voters": voters, "outgoing": outgoing or {}}
     replicas = {
-        address: reply and reply | {"gid": gid, "replica": int(number), "members": members}
+        address: reply
+        and reply | {"gid": gid, "replica": int(number), "members": members, "leader_seconds": 600}
         for (number, address), reply in zip(voters.items(), replies, strict=True)
     }
     config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, tuple(voters.values()))])

@@ -230,10 +230,10 @@ def slow_down_for_one_sync(processes, seconds):
 
 def test_a_peer_interrupts_a_group_once_for_each_term_of_its_recovery():
     recoveries, counts = PeerRecoveries(), []
-    for gid, term in (2, 5), (2, 5), (3, 5), (2, 6), (0, 0), (0, 0):
+    for gid, term in (2, 5), (2, 5), (3, 5), (2, 6):
         recoveries.on_announced(gid, term)
         counts.append(recoveries.count)
-    assert counts == [1, 1, 2, 3, 4, 5]
+    assert counts == [1, 1, 2, 3]
 
 
 def reconciler_with(call):

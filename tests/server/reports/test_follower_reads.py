@@ -74,19 +74,3 @@ async def test_the_controllers_see_a_known_load_in_each_window_and_an_idle_group
         await asyncio.sleep(30)
         assert not received.called and balancer._loads.total_work(0) == 0
         assert not any((await world.controller.heat(5.0)).columns[-1].work)
-
-
-@in_world(groups=(1,), controllers=1, shards=1)
-async def test_a_follower_sends_nothing_while_its_leader_may_be_of_the_previous_release(world):
-    leader = await world.leader(1)
-    follower = next(process for process in world.of(1) if process is not leader)
-    machine = follower.group.machine
-    machine.loads[1].count_get(b"key", 0)
-    for has_level in (False, True):
-        with mock.patch.object(FollowerReads, "add") as received:
-            with mock.patch.object(machine, "has_cluster_time", has_level):
-                follower.group.reporter._send_reads(asyncio.get_running_loop().time())
-            machine.loads[1].read_work = 0
-            await asyncio.sleep(1)
-        assert received.called == has_level
-        machine.loads[1].count_get(b"key", 0)

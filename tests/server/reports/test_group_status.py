@@ -168,8 +168,8 @@ async def test_a_brief_status_has_sums_that_never_shrink_and_are_rounded_for_a_t
 
     leader.group.machine.loads.clear()  # This happens to the counters of a shard that has left.
     for prefixes, counts in (((), (2, 1)), ((b"app/",), (0, 0)), ((), (2, 1))):
-        brief = (await request(leader, BRIEF + KeyVisibility(prefixes).pack())).brief
-        assert (brief.reads, brief.writes) == counts
+        brief = await request(leader, BRIEF + KeyVisibility(prefixes).pack())
+        assert (brief.total_reads, brief.total_writes) == counts
 
 
 @pytest.mark.costly

@@ -89,7 +89,15 @@ class SlowMigrations:
 class SimArchiver:
     """Runs `shardkv backup archive`, and kills and restarts it at any point of its work."""
 
-    def __init__(self, world: World, store: InMemory, rng: Random, note: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        world: World,
+        store: InMemory,
+        rng: Random,
+        note: Callable[[str], None],
+        kind: type[Archiver] = Archiver,
+    ) -> None:
+        self._kind = kind
         self._world, self._store, self._rng, self._note = world, store, rng, note
         self._dialer = ArchiverDialer(world)
         self._process: asyncio.Task[None] | None = None
@@ -112,7 +120,7 @@ class SimArchiver:
         controller = ControllerClient(self._world.controllers, self._dialer, Random(self._rng.random()))
         session = SimpleNamespace(controller=controller, dialer=self._dialer)
         runner = ArchiveRunner(session, self._store, ROUND_SECONDS, lambda: None, _ignore, _ignore)
-        runner.archiver = Archiver(controller, self._dialer, self._store, true_ms)
+        runner.archiver = self._kind(controller, self._dialer, self._store, true_ms)
         with suppress(ControllerUnavailable):
             await runner.run_until_failure()
 

@@ -24,6 +24,7 @@ from pathlib import Path
 from random import Random
 from unittest import mock
 
+from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.recovery_window import RecoveryWindows
@@ -49,6 +50,7 @@ from tests.sim.backups.archiver import (
     SimArchiver,
     SlowMigrations,
 )
+from tests.sim.backups.clock_readings import ArchiverWithReadings
 from tests.sim.backups.writers import Model, Write, seconds, true_ms
 from tests.sim.processes import CONTROLLER, Process, Settings
 from tests.sim.seeds import (
@@ -159,7 +161,8 @@ class Scenario:
         self.unreliable_machine = rng.choice(self.machines)
         self.model = Model(self.world, rng)
         self.store = SlowStore()
-        self.archiver = SimArchiver(self.world, self.store, rng, self.note)
+        kind = Archiver if level_of(seed) == LEVEL else ArchiverWithReadings
+        self.archiver = SimArchiver(self.world, self.store, rng, self.note, kind)
         self.migrations = SlowMigrations(self.world)
         self.observations: list[Observation] = []
         self.are_groups_fixed = False  # If so, only the current fault lets groups join or leave.
