@@ -16,13 +16,15 @@ from shardkv.client.errors import ClerkClosed
 from shardkv.client.queues.clock import JobClock
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
 from shardkv.client.snapshots.client import SnapshotClient
+from shardkv.client.txn.read_fences import ReadFenceClient
+from shardkv.client.txn.shared_reads import SharedReads
 from shardkv.client.watches.manager import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.rpc.interface import Dialer
 
 
 class ExtendedCore(ClerkCore):
-    """The core of a complete clerk: it adds watches, leases, the queues' clock, snapshots and history."""
+    """The whole core: it adds watches, leases, the queues' clock, snapshots, history and read fences."""
 
     def __init__(
         self, controllers: Sequence[str], dialer: Dialer, rng: Random, after_callers: AfterCallers | None = None
@@ -35,6 +37,8 @@ class ExtendedCore(ClerkCore):
         self.job_clock = JobClock(rng)
         self.snapshots = SnapshotClient(dialer, router, rng, self._wait_for_map)
         self._history_calls = GroupCalls(dialer, router, rng, SnapshotOptions())
+        self.read_fences = ReadFenceClient(self._history_calls, self.clocks.unreachable, dialer.rtt)
+        self.shared_reads = SharedReads(self.read_fences)
 
     async def watch(
         self, span: Span, resume_point: ResumePoint | None, mode: WatchMode = DEFAULT_MODE

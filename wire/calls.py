@@ -327,6 +327,7 @@ TABLE = (
     Call("kv.history", ServerKind.GROUP, Permission.READ),  # It reads a page of the change log.
     Call("kv.snapshot", ServerKind.GROUP, Permission.READ),  # It takes, refreshes or closes a read snapshot.
     Call("kv.snapshot_read", ServerKind.GROUP, Permission.READ),
+    Call("kv.read_fence", ServerKind.GROUP, Permission.READ),  # It lets reads across groups see one instant.
     Call("kv.queue", ServerKind.GROUP, Permission.WRITE, is_long_poll=True),  # It waits for a lock.
     # It waits until a transaction has priority on contended keys.
     Call("kv.reserve", ServerKind.GROUP, Permission.WRITE, is_long_poll=True),

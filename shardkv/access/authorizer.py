@@ -435,6 +435,8 @@ class AccessControl:
         if method == "kv.snapshot" and payload[:1] == bytes([Action.PROBE]):
             # Each attempt begins with a probe, which counts as one operation. A release is never delayed.
             return self.quotas.charge_frame(caller.user, caller.address, method, b"")
+        if method == "kv.read_fence":
+            return self.quotas.charge_read_fence(caller.user, caller.address, payload)
         if method not in FRAME_KINDS:
             return ""
         return self.quotas.charge_frame(caller.user, caller.address, method, payload)

@@ -11,9 +11,10 @@ from shardkv.shardctrler.access.accounts import User
 from shardkv.wire.kv.frames import Limits, MalformedFrame
 from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.kv.lock_queue import lock_keys, unpack_request
+from shardkv.wire.kv.read_fences import FenceRequest
 from shardkv.wire.kv.snapshots import Action
 
-CALLS_WITH_PREFIX_CHECKS = frozenset({"kv.snapshot", "kv.history", "kv.queue", "kv.reserve"})
+CALLS_WITH_PREFIX_CHECKS = frozenset({"kv.snapshot", "kv.read_fence", "kv.history", "kv.queue", "kv.reserve"})
 
 
 def prefix_denial(user: User, method: str, payload: bytes, limits: Limits) -> str:
@@ -25,6 +26,8 @@ def prefix_denial(user: User, method: str, payload: bytes, limits: Limits) -> st
         )
     if method == "kv.history" and _forbids_history(user, payload):
         return f"user {user.name} may not read the whole range: choose one within the user's prefixes"
+    if method == "kv.read_fence" and _forbids_read_fence(user, payload):
+        return f"user {user.name} may not use that key"
     if method == "kv.queue" and _forbids_lock(user, payload, limits):
         return f"user {user.name} may not use that key"
     if method == "kv.reserve" and forbids_reservation(user, payload):
@@ -37,6 +40,14 @@ def _forbids_snapshot(user: User, payload: bytes) -> bool:
     if request is None or request.action is Action.SCOPE:  # A SCOPE asks which ranges the user may read.
         return False
     return not all(user.may_scan(start, end) for start, end in request.ranges)
+
+
+def _forbids_read_fence(user: User, payload: bytes) -> bool:
+    try:
+        request = FenceRequest.unpack(payload)
+    except MalformedFrame:
+        return False
+    return not (user.may_access(request.keys) and all(user.may_scan(*span) for span in request.spans))
 
 
 def _forbids_history(user: User, payload: bytes) -> bool:

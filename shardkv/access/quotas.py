@@ -19,6 +19,8 @@ from shardkv.shardctrler.access.quotas import Quota
 from shardkv.wire.calls import busy_text
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import overwrite_kinds
+from shardkv.wire.kv.read_fences import CLOSES, FenceRequest
+from shardkv.wire.kv.read_fences import METHOD as READ_FENCE
 from shardkv.wire.kv.request_tags import is_tag
 from shardkv.wire.kv.transactions import KINDS_WITH_BODY, keys_in_body
 from shardkv.wire.security.auth import Audit
@@ -233,6 +235,24 @@ class QuotaEnforcer:
         if not wait:
             charges.commit()
         return wait
+
+    def charge_read_fence(self, user: str, address: str, payload: bytes) -> str:
+        """Charge an opening as a get of each key and range. Returns the text of the rejection, or "".
+
+        A close is free, because writers may be waiting for it.
+        """
+        if not self.may_limit(user):
+            return ""
+        try:
+            request = FenceRequest.unpack(payload)
+        except frames.MalformedFrame:
+            return ""  # The server will reject it.
+        if request.action in CLOSES:
+            return ""
+        first_keys = [*request.keys, *[start for start, _ in request.spans]]
+        gets = [(frames.GET, [key]) for key in first_keys]
+        wait = self.charge_call(user, address, READ_FENCE, gets, len(payload))
+        return busy_text("a quota is used up", wait) if wait else ""
 
     def _record_prefix_rejection(
         self, charges: _PrefixCharges, count: int, user: str, address: str, method: str

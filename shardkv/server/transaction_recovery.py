@@ -19,7 +19,7 @@ import asyncio
 import json
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from heapq import nsmallest
@@ -37,6 +37,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import PREPARED, Participant, ParticipantState, decide
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.transactions import (
     ParticipantStatus,
     ResolveAction,
@@ -188,6 +189,15 @@ class TransactionResolver(Service):
     def is_unchanged(self, key: ParticipantKey) -> bool:
         """Whether the participant is still in that state, in a shard that this group serves."""
         return self._find(*key) is not None
+
+    def prepared_writers(self, ranges: KeyRanges) -> Iterator[ParticipantKey]:
+        """The prepared participants that write a key in these ranges."""
+        for shard in self._machine.snapshot_steps.shards_with_prepared_writes(ranges):
+            participants = self._machine.participants.by_shard[shard]
+            for session, number, state in participants.states():
+                participant = participants.find(session, number) if state is PREPARED else None
+                if participant is not None and any(map(ranges.span_of, participant.writes)):
+                    yield shard, session, number, state
 
     # ---- Scanning and resolving
 

@@ -134,7 +134,7 @@ class OneGroup(Dialer):
         if method == "kv.status":
             return ok_reply(json.dumps({"limits": asdict(self.limits)}).encode())
         # This double lacks these services.
-        if method in ("kv.snapshot", "kv.reserve", "kv.history"):
+        if method in ("kv.snapshot", "kv.read_fence", "kv.reserve", "kv.history"):
             return reject(Code.BAD_REQUEST, f"a group has no call {method!r}")
         if method == "kv.watch":
             return await self.watches.poll(payload)

@@ -23,6 +23,7 @@ The calls that have messages of their own:
     watches.py          the long polls of watches, and resume tokens
     history.py          pages of the change log; `log_summary.py` says what that log covers
     snapshots.py        read snapshots
+    read_fences.py      read fences
     lock_queue.py       waiting for a lock
     turns.py            waiting for a transaction's turn at contended keys
 

@@ -2,6 +2,7 @@
 
     turns.py         lets contending transactions take turns; the files `turn_*.py` are its parts
     reservations.py  keeps cross-group transactions from starving reads and single-group writes
+    fence_holds.py   holds back writes while a clerk reads their keys in several groups
     lock_queues.py   serves the waiters for a lock in their order
     service.py       has the calls of the first two
 

@@ -12,7 +12,7 @@ from shardkv.wire.kv.key_ranges import EVERY_KEY, KeyRanges
 RETRY_SECONDS = 0.1  # The retry-after of a call that the gate rejects.
 CLOSED = "this group was recovered, and must first find out which shards it still owns (see `shardkv status`)"
 # The gate rejects these calls on arrival. Reads and writes pass it when they are executed.
-GATED_CALLS = frozenset(("kv.watch", "kv.history", "kv.snapshot", "kv.queue", "kv.reserve"))
+GATED_CALLS = frozenset(("kv.watch", "kv.history", "kv.snapshot", "kv.read_fence", "kv.queue", "kv.reserve"))
 
 MigrationId = tuple[ShardId, int]  # The shard and the epoch.
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import islice
 from math import ceil
@@ -23,10 +23,9 @@ from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.server.snapshots.budget import BarrierBudget
 from shardkv.server.snapshots.options import DEFAULT_OPTIONS, SnapshotOptions
 from shardkv.server.snapshots.store import SnapshotStore
-from shardkv.server.transaction_recovery import ParticipantKey, TransactionResolver
+from shardkv.server.transaction_recovery import TransactionResolver
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
-from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.calls import BUCKETS, ok_reply
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.kv.snapshots import MAX_REQUEST_BYTES, Action, Outcome, Peer, SnapshotReply, SnapshotRequest
@@ -145,7 +144,7 @@ class SnapshotService(Service):
         Those that are overdue would keep a barrier from draining, so this starts their recovery.
         """
         deadline = self._loop.time() + self._options.overdue_seconds
-        waiting = list(islice(self._prepared_writers(ranges), self._options.max_probed_transactions))
+        waiting = list(islice(self._resolver.prepared_writers(ranges), self._options.max_probed_transactions))
         while waiting and self._loop.time() < deadline:
             await self._replica.wait_for_ready()
             self._check_leader()
@@ -153,14 +152,6 @@ class SnapshotService(Service):
         for key in waiting:
             self._resolver.start(key)
         return not waiting
-
-    def _prepared_writers(self, ranges: KeyRanges) -> Iterator[ParticipantKey]:
-        for shard in self._machine.snapshot_steps.shards_with_prepared_writes(ranges):
-            participants = self._machine.participants.by_shard[shard]
-            for session, number, state in participants.states():
-                participant = participants.find(session, number) if state is PREPARED else None
-                if participant is not None and any(map(ranges.span_of, participant.writes)):
-                    yield shard, session, number, state
 
     def _migration_peers(self, ranges: KeyRanges) -> tuple[Peer, ...]:
         """The groups that may serve the shards which are migrating to or from this group, or have left it."""

@@ -11,8 +11,9 @@ write.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
+from shardkv.server.contention.fence_holds import Write
 from shardkv.server.writes.low_space import is_accepted_on_low_space
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv import frames
@@ -53,13 +54,19 @@ class Admission:
     """Separates the accepted operations of a frame from the rejected ones. Call `check_frame` first."""
 
     def __init__(
-        self, frame: bytes, header: FrameHeader, limits: Limits, has_space: bool, is_full: bool = False
+        self,
+        frame: bytes,
+        header: FrameHeader,
+        limits: Limits,
+        has_space: bool,
+        is_full: bool = False,
+        held: Collection[Write] = (),
     ) -> None:
-        """`is_full` means that not even deletes can commit."""
+        """`is_full` means that not even deletes can commit. Read fences hold back the writes in `held`."""
         sections = list(frames.unpack_sections(frame))
         self._shards = [section.shard for section in sections]
         self._statuses = [
-            _admission_statuses(section, header.kind, limits, has_space, is_full) for section in sections
+            _admission_statuses(section, header.kind, limits, has_space, is_full, held) for section in sections
         ]
         self._accepts_all = not any(map(any, self._statuses))
         self.frame: bytes | None = None
@@ -114,7 +121,7 @@ def not_served(machine: ShardMachine, shard: int) -> bytes | None:
 
 
 def _admission_statuses(
-    section: Section, frame_kind: int, limits: Limits, has_space: bool, is_full: bool
+    section: Section, frame_kind: int, limits: Limits, has_space: bool, is_full: bool, held: Collection[Write]
 ) -> bytes:
     """A status for each operation: `ACCEPTED`, or the reason for its rejection."""
     statuses = bytearray()
@@ -140,6 +147,8 @@ def _admission_statuses(
             statuses.append(Status.OUT_OF_SPACE)
         elif kind in KINDS_WITH_BODY and _has_long_key(kind, value, limits):
             statuses.append(Status.KEY_SIZE)
+        elif held and (kind, key, value) in held:
+            statuses.append(Status.LOCKED)
         else:
             statuses.append(ACCEPTED)
             continue

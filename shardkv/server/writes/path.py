@@ -16,6 +16,7 @@ from functools import partial
 from shardkv.raft.errors import Busy
 from shardkv.raft.replica import Replica
 from shardkv.server.cluster_time.service import ClusterTime
+from shardkv.server.contention.fence_holds import FenceHolds
 from shardkv.server.contention.lock_queues import LockQueues
 from shardkv.server.contention.reservations import Waiters, as_votes
 from shardkv.server.contention.turns import Turns
@@ -79,6 +80,7 @@ class WritePath(Service):
         self.expiry_meter = ExpiryMeter(machine)
         compaction_meter = CompactionMeter(machine.engine)
         self.throttle = WriteThrottle([self.expiry_meter.bills, compaction_meter.bills, catch_ups.bills])
+        self.fence_holds = FenceHolds()
         self.turns = Turns(replica, machine, waiters)
         self.group_commit = GroupCommit(machine, limits, self._backlog, self._obstacles, self._commit_batch)
         self.group_commit.prompts_successor = lock_queues.on_proposal
@@ -222,12 +224,23 @@ class WritePath(Service):
         return await self._commit(frame, header)
 
     async def _commit(self, frame: bytes, header: FrameHeader) -> bytes:
-        """Propose a frame after the transactions with priority on its keys (`turns.py`), and time it."""
+        """Propose a frame after the transactions with priority on its keys (`turns.py`), and without the writes
+        that read fences hold back (`fence_holds.py`).
+        """
         if self._time.is_in_doubt():
             await self._time.wait_for_poll()
         if self.turns.guarded:
             await self.turns.wait_for_guards(frame)
         self._gate.check()
+        held = self.fence_holds.held_writes(frame) if self.fence_holds.standing else None
+        if not held or not self._replica.is_leader:
+            return await self._append(frame, header)
+        admission = Admission(frame, header, self._limits, has_space=True, held=held)
+        reply = None if admission.frame is None else await self._append(admission.frame, header)
+        return admission.reply(self._machine.clock_ms, reply, partial(not_served, self._machine))
+
+    async def _append(self, frame: bytes, header: FrameHeader) -> bytes:
+        """Propose a frame at once, and time it."""
         number = self._backlog.enter(self._now(), len(frame))
         outcome = Outcome.FAILED
         try:

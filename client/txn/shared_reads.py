@@ -1,0 +1,90 @@
+"""Lets the concurrent atomic reads of one clerk share a read fence, as its other operations share frames.
+
+A *batch* has the keys of readers that need the same groups. A reader joins it only between two attempts, so the
+instant of the values lies within each reader's call. All callers of a clerk have one login. If a group denies
+one of the keys, the batch has no result, and each reader goes on alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from shardkv.client.txn.read_fences import PRIORITIES, WAIT_SHARE, ReadFence, ReadFenceClient, ReadSet, Values
+from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.kv.key_ranges import NO_KEYS
+from shardkv.wire.kv.read_fences import MAX_READ_KEYS, Action, Priority
+
+Kind = tuple[frozenset[Gid], Sequence[Priority]]  # The groups of a batch, and the priorities of its attempts.
+
+
+@dataclass(slots=True, eq=False)
+class _Batch:
+    keys: set[bytes]
+    task: asyncio.Task[Values | None] | None = None
+    has_failed: bool = False
+
+    def accepts(self, keys: set[bytes]) -> bool:
+        """After a failure it waits for a hold, which a reader of other keys may not need."""
+        if self.has_failed and self.keys.isdisjoint(keys):
+            return False
+        return len(self.keys) + len(keys - self.keys) <= MAX_READ_KEYS
+
+
+class SharedReads:
+    """The batches of one clerk. It belongs to the clerk's event loop."""
+
+    def __init__(self, client: ReadFenceClient) -> None:
+        self._client = client
+        self._waiting: dict[Kind, list[_Batch]] = {}  # The batches that are between two attempts.
+
+    async def read(
+        self, keys: set[bytes], deadline: float, priorities: Sequence[Priority] = PRIORITIES
+    ) -> Values | None:
+        """Return the values of at least these keys, at one instant during this call. Raises ClerkClosed.
+
+        The result is None if there are too many keys or bytes for an opening, or if there is no read fence.
+        """
+        calls = self._client.calls
+        groups = self._client.divide(sorted(keys), NO_KEYS) if len(keys) <= MAX_READ_KEYS else {}
+        if not groups:
+            return None
+        calls.check_open()
+        kind = frozenset(groups), priorities
+        waiting = self._waiting.setdefault(kind, [])
+        batch = next((each for each in reversed(waiting) if each.accepts(keys)), None)
+        if batch is None:
+            batch = _Batch(set())
+            batch.task = calls.spawn(self._run(kind, batch, deadline))
+            waiting.append(batch)
+        batch.keys |= keys
+        assert batch.task is not None
+        # The batch has the deadline of its first reader, which may be later than this one's.
+        await asyncio.wait([batch.task], timeout=WAIT_SHARE * (deadline - calls.now()))
+        calls.check_open()
+        return batch.task.result() if batch.task.done() else None
+
+    async def _run(self, kind: Kind, batch: _Batch, deadline: float) -> Values | None:
+        _, priorities = kind
+        fence = ReadFence(self._client, priorities)
+        try:
+            while True:
+                try:
+                    await fence.wait_for_turn(deadline)
+                finally:
+                    self._stop_waiting(kind, batch)
+                is_open = await fence.open(ReadSet(batch.keys), deadline, action=Action.READ_ALONE)
+                if not is_open or fence.values is None:
+                    return None
+                if await fence.close(deadline):
+                    return fence.values
+                batch.has_failed = True
+                self._waiting.setdefault(kind, []).append(batch)
+        finally:
+            fence.release()
+
+    def _stop_waiting(self, kind: Kind, batch: _Batch) -> None:
+        self._waiting[kind].remove(batch)
+        if not self._waiting[kind]:
+            del self._waiting[kind]

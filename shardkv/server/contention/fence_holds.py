@@ -1,0 +1,195 @@
+"""The holds of read fences (`reads/read_fences.py`): short shared locks in the leader's memory, which make it
+likely that the keys do not change before a fence is closed. Safety needs none of this.
+
+A held write does not wait here. It is rejected with `LOCKED` and retried by its clerk, so that it delays no
+other write of its frame or its connection.
+
+Writers go first: a token bucket limits the time for which holds delay any write. Holds that delay nothing are
+free, and overlapping ones are charged once. Without tokens, a fence gets no hold, and its reader learns when
+there will be some. So waiting readers return together, and share one *round*. Who gets a hold depends on the
+opening's `Priority`:
+
+    FIRST   if writers have hardly been delayed of late. Otherwise it would spend the tokens of waiting readers.
+    RETRY   if the bucket is not in debt, which begins a round, or if no hold has ended since the round began.
+    URGENT  also with a small debt, because the rounds of a reader's groups need not coincide.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
+from functools import partial
+
+from shardkv.server.contention.reservations import footprint
+from shardkv.state.txn.lock_table import LockTable
+from shardkv.wire.kv import frames
+from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, RENEW, SETTLE, WRITE, MalformedFrame
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.read_fences import MAX_HOLD_SECONDS, FenceRequest, Priority
+from shardkv.wire.kv.transactions import KINDS_WITH_BODY, Span
+from shardkv.wire.rpc.fairness import CONNECTION
+from shardkv.wire.util.limits import TokenBucket
+
+# A fence may be waiting for the first, and the other two change no value.
+NEVER_HELD = frozenset((SETTLE, ABANDON, RENEW))
+
+Write = tuple[int, bytes, bytes]  # The kind, the key and the argument of an operation.
+
+
+@dataclass(frozen=True, slots=True)
+class HoldOptions:
+    """The tuning values of the holds of read fences."""
+
+    # The share of the time for which holds may delay writes. A write loses somewhat more, until its next retry.
+    share: float = 0.25
+    # A delay is charged this much beyond its duration, because that is a clerk's shortest backoff.
+    retry_seconds: float = 0.002
+    # An idle group saves up this much time. A first attempt needs half of it.
+    burst_seconds: float = 0.01
+    # With more debt than this, not even an urgent opening gets a hold.
+    max_debt_seconds: float = 0.05
+    # If a hold has delayed writes until its time was up, its connection gets none for this multiple of that
+    # time, unless it still closes the fence.
+    probation_factor: float = 10.0
+    # Beyond these limits, further fences get no hold. The second is for their requests together.
+    max_holds: int = 1024
+    max_bytes: int = 8 << 20
+
+
+OPTIONS = HoldOptions()
+
+
+@dataclass(slots=True)
+class _Hold:
+    request: FenceRequest
+    ranges: KeyRanges
+    size: int
+    timer: asyncio.TimerHandle
+    position: bytes = b""  # The opening sets it once the earlier writes have ended.
+
+
+class FenceHolds:
+    """The holds at one leader. While some are `standing`, the write path must ask for a frame's held writes."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.standing: dict[bytes, _Hold] = {}  # By the fence's id.
+        self._locks = LockTable()  # The keys and ranges of all holds.
+        self._bytes = 0
+        self._delaying: set[bytes] = set()  # The ids of the standing holds that have rejected a write.
+        self._charged_until = self._loop.time()
+        self._budget = TokenBucket(OPTIONS.share, OPTIONS.burst_seconds, self._charged_until)
+        self._is_round_open = False
+        # For each connection on probation, the fence that it has not closed, and the end of the probation.
+        self._probations: dict[Hashable, tuple[bytes, float]] = {}
+
+    # ---- Readers
+
+    def begin(self, request: FenceRequest, ranges: KeyRanges, size: int) -> bool:
+        """Give an opening a hold if it may have one, and return whether it has one."""
+        if request.id in self.standing:
+            return True  # The request is a repetition.
+        is_full = len(self.standing) >= OPTIONS.max_holds or self._bytes + size > OPTIONS.max_bytes
+        if is_full or self._probation_seconds() or not self._admit(request.priority):
+            return False
+        seconds = min(request.hold_ms / 1000, MAX_HOLD_SECONDS)
+        timer = self._loop.call_later(seconds, partial(self._expire, request.id, CONNECTION.get(), seconds))
+        self.standing[request.id] = _Hold(request, ranges, size, timer)
+        self._locks.add((), request.keys, request.spans)
+        self._bytes += size
+        return True
+
+    def _admit(self, priority: Priority) -> bool:
+        balance = self._charge()
+        if priority is Priority.NONE or balance < -OPTIONS.max_debt_seconds:
+            return False
+        if priority is Priority.FIRST:
+            return balance >= OPTIONS.burst_seconds / 2
+        if balance >= 0:
+            self._is_round_open = True
+        return self._is_round_open or priority is Priority.URGENT
+
+    def end(self, id: bytes) -> None:
+        """End the hold of a fence that its reader has closed, if it has one."""
+        unclosed_id, _ = self._probations.get(CONNECTION.get(), (None, 0.0))
+        if unclosed_id == id:
+            del self._probations[CONNECTION.get()]
+        self._release(id)
+
+    def wait_seconds(self) -> float:
+        """The time until the caller's next attempt can expect a hold."""
+        return max(-self._charge() / OPTIONS.share, self._probation_seconds())
+
+    def stop(self) -> None:
+        for id in list(self.standing):
+            self._release(id)
+
+    def _release(self, id: bytes) -> None:
+        hold = self.standing.pop(id, None)
+        if hold is None:
+            return
+        hold.timer.cancel()
+        self._locks.remove((), hold.request.keys, hold.request.spans)
+        self._bytes -= hold.size
+        self._charge()
+        self._delaying.discard(id)
+        self._is_round_open = False
+
+    def _expire(self, id: bytes, connection: Hashable, seconds: float) -> None:
+        if id in self._delaying:
+            now = self._loop.time()
+            self._probations = {each: entry for each, entry in self._probations.items() if entry[1] > now}
+            self._probations[connection] = id, now + OPTIONS.probation_factor * seconds
+        self._release(id)
+
+    def _probation_seconds(self) -> float:
+        _, ends_at = self._probations.get(CONNECTION.get(), (None, 0.0))
+        return max(0.0, ends_at - self._loop.time())
+
+    def _charge(self) -> float:
+        """Charge the time for which writes have been delayed since the last call, and return the balance."""
+        now = self._loop.time()
+        if self._delaying:
+            self._budget.take(now - self._charged_until, now)
+        self._charged_until = now
+        return self._budget.balance(now)
+
+    # ---- Writers
+
+    def held_writes(self, frame: bytes) -> set[Write]:
+        """The operations of a well-formed write frame that must be retried later. This charges their delay."""
+        held: set[Write] = set()
+        spans: list[Span] = []
+        for write in self._candidates(frame):
+            if conflicts := self._conflicts(*write):
+                held.add(write)
+                spans += conflicts
+        if held:
+            self._charge()
+            if not self._delaying:
+                self._budget.take(OPTIONS.retry_seconds, self._charged_until)
+            for id in self.standing.keys() - self._delaying:
+                if any(self.standing[id].ranges.overlaps(*span) for span in spans):
+                    self._delaying.add(id)
+        return held
+
+    def _candidates(self, frame: bytes) -> Iterator[Write]:
+        """The operations of a frame, except for sections whose column of keys shows that none is held."""
+        for section in frames.unpack_sections(frame):
+            has_other_keys = DELETE_RANGE in section.kinds or not set(section.kinds).isdisjoint(KINDS_WITH_BODY)
+            if has_other_keys or not self._locks.allows_write(section.keys):
+                yield from zip(section.kinds, section.keys, section.values, strict=True)
+
+    def _conflicts(self, kind: int, key: bytes, value: bytes) -> list[Span]:
+        """The ranges in which an operation would write held keys."""
+        if kind in NEVER_HELD or kind not in frames.OPERATIONS:
+            return []
+        try:
+            if kind == DELETE_RANGE:
+                span = key, frames.unpack_range(value)[0]
+                return [] if self._locks.first_locked(*span) is None else [span]
+            written = footprint(WRITE, kind, key, value).writes
+        except MalformedFrame:
+            return []  # The state machine rejects it.
+        return [(each, each + b"\0") for each in written if not self._locks.allows_write([each])]

@@ -1,0 +1,64 @@
+"""What the tests of read fences share."""
+
+from __future__ import annotations
+
+import asyncio
+
+from shardkv.client.txn.read_fences import PRIORITIES, ReadFence, ReadSet
+from shardkv.wire.calls import Code, reject
+from shardkv.wire.kv.read_fences import METHOD, Action
+from tests.gateway.grpc_world import HERE, THERE
+from tests.sim.world import in_world
+
+with_two_groups = in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+with_replicas = in_world(groups=(1, 2), controllers=1, shards=2)
+BOTH = ReadSet([HERE, THERE])
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def ready_clerk(world, timeout=10):
+    """A clerk that knows the shard map, the leaders and their clocks."""
+    clerk = world.clerk(timeout)
+    await asyncio.gather(clerk.delete(HERE + b"-"), clerk.delete(THERE + b"-"))
+    return clerk
+
+
+async def open_fence(clerk, read_set=BOTH, priorities=PRIORITIES, seconds=0.0):
+    fence = ReadFence(clerk._core.read_fences, priorities)
+    fence.attempt_seconds = seconds
+    assert await fence.open(read_set, now() + 10, action=Action.READ)
+    return fence
+
+
+async def timed(call):
+    began_at = now()
+    await call
+    return now() - began_at
+
+
+def calls_of(world, clerk):
+    """A list that gets the method of each further call of this clerk."""
+    call, methods = world.network.call, []
+
+    async def record(source, address, method, payload, timeout):
+        if source == world.host_of(clerk).name and method.startswith("kv."):
+            methods.append(method)
+        return await call(source, address, method, payload, timeout)
+
+    world.network.call = record
+    return methods
+
+
+def without_read_fences(world):
+    """From now on, the groups reply as those of 0.18 do."""
+    call = world.network.call
+
+    async def call_older_server(source, address, method, payload, timeout):
+        if method == METHOD:
+            return reject(Code.BAD_REQUEST, f"a group has no call {method!r}")
+        return await call(source, address, method, payload, timeout)
+
+    world.network.call = call_older_server

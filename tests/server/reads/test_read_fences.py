@@ -1,0 +1,235 @@
+"""A read fence's closing check notices each change of its keys, and its hold delays only their writers."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from random import Random
+from unittest import mock
+
+import pytest
+
+from shardkv.client.txn.read_fences import RETRY_PRIORITIES, ReadFence, ReadSet
+from shardkv.server.contention import fence_holds
+from shardkv.wire.kv.frames import SETTLE, MalformedFrame, unpack_sections
+from shardkv.wire.kv.read_fences import Action, FenceReply, FenceRequest, Outcome, Priority
+from tests.client.txn.fencing import BOTH, now, open_fence, ready_clerk, timed, with_replicas, with_two_groups
+from tests.gateway.grpc_world import HERE, THERE
+
+NO_HOLD = (Priority.NONE,)
+RANGE = ReadSet([], [(HERE, THERE + b"z")])  # It crosses the boundary between the groups.
+OTHER = b"\0other"  # This key is in the group of HERE, and outside the range.
+
+
+async def shard_of(world, key):
+    return (await world.config()).lookup(key)
+
+
+def leader_of(world, gid):
+    return next(each for each in world.of(gid) if each.server and each.group.replica.is_leader)
+
+
+def lose_decisions(world, clerk):
+    """From now on, the clerk's transactions stay prepared until the groups resolve them."""
+    call = world.network.call
+
+    async def call_unless_decision(source, address, method, payload, timeout):
+        is_write = method == "kv.write" and source == world.host_of(clerk).name
+        if is_write and any(SETTLE in section.kinds for section in unpack_sections(payload)):
+            await asyncio.sleep(timeout)
+        return await call(source, address, method, payload, timeout)
+
+    world.network.call = call_unless_decision
+
+
+# ---- The closing check
+
+
+@with_two_groups
+async def test_a_close_fails_after_any_write_to_its_keys_and_after_no_other(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    changes = [
+        lambda: writer.put(HERE, "1"),  # This is the value that it has.
+        lambda: writer.delete(THERE),
+        lambda: writer.delete_range(HERE, HERE + b"z"),
+        lambda: writer.atomic().add(HERE, 1).add(THERE, -1).commit(),
+    ]
+    for read_set in BOTH, RANGE:
+        for change in changes:
+            await asyncio.gather(writer.put(HERE, "1"), writer.put(THERE, "2"))
+            fence = await open_fence(reader, read_set, NO_HOLD)
+            await writer.put(OTHER, "x")
+            assert await fence.close(now() + 1)
+            fence = await open_fence(reader, read_set, NO_HOLD)
+            await change()
+            assert not await fence.close(now() + 1)
+
+
+@with_two_groups
+async def test_a_close_notices_an_expiry_and_on_request_a_new_deadline(world):
+    clerk = await ready_clerk(world)
+    await clerk.put(HERE, "1", ttl=60)
+    for with_deadlines in False, True:
+        fence = await open_fence(clerk, BOTH._replace(with_deadlines=with_deadlines), NO_HOLD)
+        await clerk.expire(HERE, 1)
+        assert await fence.close(now() + 1) != with_deadlines
+    fence = await open_fence(clerk)
+    assert fence.values == {HERE: b"1", THERE: None}
+    await asyncio.sleep(2)
+    assert not await fence.close(now() + 1)
+
+
+@with_two_groups
+async def test_an_acknowledged_transaction_fails_a_close_until_a_held_opening_has_resolved_it(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    lose_decisions(world, writer)
+    assert await writer.atomic().put(HERE, "1").put(THERE, "1").commit()
+    fence = await open_fence(reader, priorities=NO_HOLD)
+    assert fence.values == {HERE: None, THERE: None} and not await fence.close(now() + 1)
+    fence = await open_fence(reader)
+    assert fence.values == {HERE: b"1", THERE: b"1"} and await fence.close(now() + 1)
+
+
+@with_two_groups
+async def test_a_close_fails_if_the_shard_has_left_even_if_it_has_come_back(world):
+    clerk, shard = await ready_clerk(world), await shard_of(world, HERE)
+    first, second = await open_fence(clerk), await open_fence(clerk)
+    await world.move(shard.id, 3 - shard.gid)
+    await world.settle()
+    assert not await first.close(now() + 1)
+    await clerk.put(HERE, "1")
+    await world.move(shard.id, shard.gid)
+    await world.settle()
+    assert not await second.close(now() + 1)
+
+
+@with_replicas
+async def test_a_deposed_leader_confirms_nothing(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    gid = (await shard_of(world, HERE)).gid
+    fence, deposed = await open_fence(reader), leader_of(world, gid)
+    others = [each.address for each in world.of(gid) if each is not deposed]
+    world.network.isolate(deposed.address, others)
+    closed, _ = await asyncio.gather(fence.close(now() + 0.5), writer.put(HERE, "1", timeout=30))
+    assert not closed
+
+
+# ---- Holds
+
+
+@with_replicas
+async def test_a_hold_is_confirmed_in_spite_of_an_expiry_but_not_after_its_time_or_an_election(world):
+    clerk = await ready_clerk(world)
+    await clerk.put(HERE, "1", ttl=0.2)
+    for hold_estimate, has_stood in (0.4, True), (0.0, False):
+        fence = await open_fence(clerk, seconds=hold_estimate)
+        await asyncio.sleep(0.5)
+        assert await fence.close(now() + 1, Action.CLOSE_HOLD) == has_stood
+    fence, leader = await open_fence(clerk, seconds=0.45), leader_of(world, 1)
+    for successor in next(each for each in world.of(1) if each is not leader), leader:
+        leader_of(world, 1).group.replica.node.transfer_leadership(successor.group.replica.core.id)
+        await asyncio.sleep(0.1)
+    assert leader.group.replica.is_leader and not await fence.close(now() + 1, Action.CLOSE_HOLD)
+
+
+@with_two_groups
+async def test_a_hold_delays_only_the_writes_to_its_keys_and_keeps_their_order(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    fence = await open_fence(reader, seconds=0.4)
+    held = asyncio.gather(*[writer.append(HERE, str(number)) for number in range(5)])
+    transfer = asyncio.create_task(writer.atomic().put(THERE, "1").put(OTHER + b"2", "1").commit())
+    for number in range(20):  # The first shares its frame with the held ones.
+        assert await timed(writer.put(OTHER, str(number))) < 0.02
+    assert not held.done() and not transfer.done()
+    assert await fence.close(now() + 1)
+    await asyncio.gather(held, transfer)
+    assert await reader.multi_get([HERE, THERE]) == {HERE: b"01234", THERE: b"1"}
+
+
+@with_two_groups
+async def test_a_hold_on_a_range_stops_new_keys_and_range_deletions(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    await writer.put(THERE, "1")
+    fence = await open_fence(reader, RANGE)
+    writes = asyncio.gather(writer.put(HERE + b"new", "1"), writer.delete_range(THERE, THERE + b"z"))
+    await asyncio.sleep(0.05)
+    assert await fence.close(now() + 1)
+    await writes
+
+
+@with_two_groups
+async def test_a_reader_that_never_closes_delays_writers_briefly_and_other_readers_go_on(world):
+    careless, reader, writer = [await ready_clerk(world) for _ in range(3)]
+    end, delays = now() + 8, []
+
+    async def open_for_ever():
+        while now() < end:
+            await open_fence(careless, priorities=(Priority.URGENT,), seconds=60)
+            await asyncio.sleep(0.2)
+
+    opening = asyncio.create_task(open_for_ever())
+    while now() < end:
+        delays.append(await timed(writer.put(HERE, "1")))
+        await asyncio.sleep(0.05)
+    await opening
+    assert max(delays) < 1.3 and sum(delay > 0.02 for delay in delays) == 1
+    assert (await open_fence(reader)).is_held
+
+
+@with_two_groups
+async def test_a_late_close_ends_the_probation(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    late = await open_fence(reader)
+    await writer.put(HERE, "1")
+    await asyncio.sleep(0.5)
+    assert not (await open_fence(reader)).is_held
+    assert not await late.close(now() + 1)
+    assert (await open_fence(reader)).is_held
+
+
+@with_two_groups
+async def test_after_a_delay_of_writes_a_reader_waits_three_times_as_long_for_its_hold(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    fence = await open_fence(reader, seconds=0.4)
+    write = asyncio.create_task(writer.put(HERE, "1"))
+    await asyncio.sleep(0.2)
+    assert await fence.close(now() + 1)
+    fence = ReadFence(reader._core.read_fences, RETRY_PRIORITIES)
+    assert 0.5 < await timed(fence.open(BOTH, now() + 10, needs_hold=True)) < 0.65
+    assert fence.is_held and write.done()
+
+
+@with_two_groups
+async def test_a_leader_keeps_a_limited_number_of_holds(world):
+    clerk = await ready_clerk(world)
+    for limit in {"max_holds": 1}, {"max_bytes": 150}:
+        with mock.patch.object(fence_holds, "OPTIONS", replace(fence_holds.OPTIONS, **limit)):
+            fences = [await open_fence(clerk), await open_fence(clerk)]
+        assert [fence.is_held for fence in fences] == [True, False]
+        assert all([await fence.close(now() + 1) for fence in fences])
+
+
+# ---- The format
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        FenceRequest(Action.READ, b"i" * 16, [b"a", b"bc"], [(b"", b"z")], True, Priority.RETRY, 100),
+        FenceReply(Outcome.HELD, 7, values=[None, b"", b"value"]),
+    ],
+)
+def test_a_damaged_message_is_either_valid_or_malformed(message):
+    packed, rng = message.pack(), Random(0)
+    assert message.unpack(packed) == message
+    for size in range(len(packed)):
+        with pytest.raises(MalformedFrame):
+            message.unpack(packed[:size])
+    for _ in range(500):
+        damaged = bytearray(packed)
+        damaged[rng.randrange(len(packed))] = rng.randrange(256)
+        try:
+            parsed = message.unpack(bytes(damaged))
+        except MalformedFrame:
+            continue
+        assert message.unpack(parsed.pack()) == parsed
