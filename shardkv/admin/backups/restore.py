@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 
 from shardkv.admin.backups.common import CONTROLLER_TIMEOUT_SECONDS, FindLogin, describe_newer_archive
 from shardkv.admin.backups.restore_settings import (
@@ -53,6 +52,7 @@ class RestoreReport:
 
     keys: int = 0
     size: int = 0  # The bytes of the restored keys and values.
+    retention: str = ""  # This names the retention rule of the restored time, if there was one.
     users: str = ""  # This says which users, quotas and revocations were restored.
     left_out: str = ""  # This says which of them were not, and how to enable the users.
     applied_changes: list[str] = field(default_factory=list)  # Access withdrawn after the restored time.
@@ -123,9 +123,12 @@ class RestoreRun:
                 session, saved, is_archived, self._find_tls(), self._encryption_login
             )
 
+        async def finish() -> None:
+            logged = work.logged_retention(ranges, manifest)
+            report.retention = await restore_retention(session, store, manifest, logged, self._warn)
+
         is_archived_time = point.time_ms != manifest.time_ms
         name = f"{manifest.id} at {format_time(point.time_ms)}" if is_archived_time else manifest.id
-        finish = partial(restore_retention, session, store, manifest, self._warn)
         report.keys, report.size = await work.write(
             session.controller, session.dialer, ranges, name, finish, self._warn, prepare=restore_accounts
         )

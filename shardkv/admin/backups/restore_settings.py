@@ -13,7 +13,7 @@ from dataclasses import replace
 from shardkv.admin.access.tokens import new_token, verifier_of
 from shardkv.admin.access.unconfirmed import unconfirmed_warning
 from shardkv.admin.backups.common import CONTROLLER_TIMEOUT_SECONDS, FindLogin
-from shardkv.admin.data.retention import set_rule
+from shardkv.admin.data.retention import format_period, format_size, set_rule
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
 from shardkv.backup.manifest import BackupError, Damaged, Manifest
@@ -23,6 +23,7 @@ from shardkv.process.revocation_records import directories_near, read_revocation
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
+from shardkv.shardctrler.shard_map import Retention
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.sealing import sealed_verifier
 from shardkv.wire.security.tls import Tls
@@ -47,19 +48,34 @@ CONFIRMATION_BACKOFF_SECONDS = 1.0
 
 
 async def restore_retention(
-    session: Session, store: Store, manifest: Manifest, warn: Callable[[str], None]
-) -> None:
-    """Restore the retention rule, unless the cluster has one."""
+    session: Session,
+    store: Store,
+    manifest: Manifest,
+    logged: ctl.Retention | None,
+    warn: Callable[[str], None],
+) -> str:
+    """Restore the retention rule, unless the cluster has one. Returns a message about the resulting rule.
+
+    `logged` is the rule that the replayed logs have, which replaces that of the backup.
+    """
     try:
-        state = await store.get_chunk(manifest.controllers) if manifest.controllers else b""
-        rule = ctl.ExportedState.FromString(state).config.retention
+        rule = logged
+        if rule is None:
+            state = await store.get_chunk(manifest.controllers) if manifest.controllers else b""
+            rule = ctl.ExportedState.FromString(state).config.retention
         if not rule.prefixes:
-            return
-        config = await session.controller.query(None, CONTROLLER_TIMEOUT_SECONDS)
-        if config.retention is None:
+            return ""
+        restored = Retention(tuple(rule.prefixes), rule.minutes, rule.max_bytes)
+        existing = (await session.controller.query(None, CONTROLLER_TIMEOUT_SECONDS)).retention
+        if existing is None:
             await set_rule(session, rule, CONTROLLER_TIMEOUT_SECONDS)
     except (AdminRefused, AccessDenied, ControllerUnavailable, BackupError, Failed) as error:
         warn(f"check the retention rule with `shardkv admin retain`, because it may be missing: {error}")
+        return ""
+    limits = f"for {format_period(restored)}, up to {format_size(restored)} in each group"
+    if existing in (None, restored):  # An interrupted restore may have set it.
+        return f"restored the retention rule: {restored.describe_keys()} {limits}"
+    return f"the cluster keeps its own retention rule, instead of this one: {restored.describe_keys()} {limits}"
 
 
 def accounts_to_restore(manifest: Manifest, restored: RestoredAccounts | None, is_merging: bool) -> Accounts:

@@ -54,6 +54,7 @@ from shardkv.backup.retention.location_owner import has_own_group
 from shardkv.backup.source import Throttle, read_cluster_time
 from shardkv.backup.stores.store import Store, log_entries
 from shardkv.raft.protocol.messages import Index
+from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Group, overlap
 from shardkv.state import layout
@@ -173,6 +174,14 @@ class Restore:
     def is_drained(self, name: ArchivedGroup) -> bool:
         """Whether the rebuild shows that this group had left the map, and given away all of its shards."""
         return name in self._groups and has_drained(self._groups[name].machine.ownership)
+
+    def logged_retention(self, ranges: Sequence[HeldRange], manifest: Manifest) -> ctl.Retention | None:
+        """The retention rule at the rebuilt time, or None if the groups know no later one than the backup."""
+        machines = [self._groups[held_range.group].machine for held_range in ranges]
+        newest = max(machines, key=lambda machine: machine.ownership.config_num)
+        has_rule = bool(newest.change_log.state.terms)  # That includes a rule that was cleared.
+        is_current = newest.ownership.config_num >= manifest.config_num
+        return newest.change_log.rule if has_rule and is_current else None
 
     async def rebuild_stopped(self, cluster: Path) -> list[HeldRange]:
         """Like `rebuild`, but from the data directories of a stopped 0.1 cluster. Raises BackupError."""

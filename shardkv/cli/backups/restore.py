@@ -68,9 +68,9 @@ from shardkv.wire.util.text import format_size, format_time, plural
 @rate_option
 @store_options
 @cluster_options(
-    "applied_changes, bytes, cluster, cluster_label, id, keys, moment, ok, skipped_grants, users, warnings "
-    "(users: a sentence, or null; applied_changes and skipped_grants: lists that describe the access that was "
-    "withdrawn and granted after that moment)",
+    "applied_changes, bytes, cluster, cluster_label, id, keys, moment, ok, retention, skipped_grants, users, "
+    "warnings (retention and users: a sentence, or null; applied_changes and skipped_grants: lists that "
+    "describe the access that was withdrawn and granted after that moment)",
     has_timeout=False,
 )
 def restore(
@@ -166,6 +166,7 @@ def _report_json(point: RestorePoint, report: RestoreReport, warnings: list[str]
         **point_json(point),
         "keys": report.keys,
         "bytes": report.size,
+        "retention": report.retention or None,
         "users": report.users or None,
         "applied_changes": report.applied_changes,
         "skipped_grants": report.skipped_grants,
@@ -179,6 +180,8 @@ def _print_report(point: RestorePoint, report: RestoreReport) -> None:
         f"{format_time(point.time_ms)}, from backup {point.manifest.id}"
     )
     print_line(f"it is a backup of cluster {point.cluster.label}")
+    if report.retention:
+        print_line(report.retention)
     if report.users:
         print_line(report.users)
     for change in report.applied_changes:
