@@ -10,8 +10,8 @@ A change stays in the log of the group that made it, so each group that held the
 therefore yields each key's changes in order, while it holds only one page per group.
 
 Groups apply a cross-group transaction after its commit, but `undo` dates it by its last vote
-(`shardkv/state/change_details.py`). So its changes are listed with the time of the last vote that was read.
-A user can then give a listed time to `undo`.
+(`shardkv/state/change_details.py`). So its changes are listed with that time, or not at all if that is before
+the period (`votes.py`). A user can then give a listed time to `undo`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -28,6 +28,7 @@ from typing import Any, Generic
 
 from shardkv.client.change_history.plan import HistoryPlanner, Plan
 from shardkv.client.change_history.survey import NOT_READ, read_page
+from shardkv.client.change_history.votes import NO_VOTE, Votes
 from shardkv.client.errors import (
     ChangesLost,
     DeadlineExceeded,
@@ -51,7 +52,6 @@ from shardkv.wire.util.text import format_time
 logger = logging.getLogger(__name__)
 
 MAX_SKEW_SECONDS = 60  # A time that is further ahead of this machine's clock is taken for a mistake.
-MAX_VOTES = 50_000  # A transaction's changes follow its votes closely, so a listing forgets older ones.
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +152,7 @@ class HistoryPager:
 
     _detail = Detail.WITHIN_SPAN
     _lists_ttl_changes = False
+    _dates_transactions = True  # Otherwise each change has the time at which its group applied it.
 
     def __init__(self, span: Span, since: datetime | float, allows_gaps: bool) -> None:
         self._span = span
@@ -159,7 +160,9 @@ class HistoryPager:
         self._allows_gaps = allows_gaps
         self._logs: list[_GroupLog] | None = None  # The logs that are not exhausted. It is None until planned.
         self.retention = Retention()  # The rule in the shard map with which the listing was planned.
-        self._voted_ms = OrderedDict[int, int]()  # The time of each recent transaction, by its id.
+        self._votes = Votes({})
+        self.has_gap = False  # Whether a log lacks a part of the period.
+        self.is_detailed = True  # Whether each log so far has all transactions and TTL changes of the period.
         if isinstance(since, datetime):
             _warn_if_future(since)
 
@@ -193,20 +196,32 @@ class HistoryPager:
             if not self._logs or not all(log.changes for log in self._logs):
                 return found
             first = min(self._logs, key=lambda log: log.changes[0].order)
-            found.append(self._to_change(first.gid, first.changes.popleft()))
+            if self._dates_transactions and (requests := self._votes.requests_for(first.gid, first.changes[0])):
+                if not found:  # A failure or a cancellation of these reads must lose no change.
+                    await _gather(
+                        calls, [self._read_votes(calls, *each, deadline) for each in requests.items()]
+                    )
+                return found
+            if (logged := self._dated(first.gid, first.changes.popleft())) is not None:
+                found.append(self._to_change(first.gid, logged))
+
+    def _dated(self, gid: Gid, logged: LoggedChange) -> LoggedChange | None:
+        """The change with the time of its transaction, or None if that has committed before the period."""
+        if not logged.transaction or not self._dates_transactions:
+            return logged
+        voted_ms = self._votes.voted_ms(gid, logged)
+        if voted_ms != NO_VOTE:
+            return logged._replace(wall_ms=min(logged.wall_ms, voted_ms))
+        has_all_votes = self.is_detailed and not self.has_gap
+        return None if has_all_votes else logged
 
     def _on_page(self, gid: Gid, page: HistoryPage) -> None:
         """Note what a page has besides its changes, before those are converted."""
-        for transaction in page.transactions:
-            self._voted_ms[transaction.id] = max(transaction.wall_ms, self._voted_ms.get(transaction.id, 0))
-        while len(self._voted_ms) > MAX_VOTES:
-            self._voted_ms.popitem(last=False)
+        self._votes.hold(gid, page)
 
     def _to_change(self, gid: Gid, logged: LoggedChange) -> PastChange:
         """Convert a change from the log of this group."""
         version, wall_ms, key, value, previous, *_ = logged
-        if logged.transaction:
-            wall_ms = min(wall_ms, self._voted_ms.get(logged.transaction, wall_ms))
         is_known = previous != UNKNOWN_PREVIOUS
         return PastChange(key, to_datetime(wall_ms), version, value, unpack_previous(previous), is_known)
 
@@ -218,6 +233,8 @@ class HistoryPager:
         if plan.gaps and not self._allows_gaps:
             gid = max(plan.gaps, key=plan.gaps.__getitem__)  # A listing from the last gap's end is complete.
             raise ChangesLost(_describe_gap(gid, plan.gaps[gid]))
+        self.has_gap |= bool(plan.gaps)
+        self._votes = Votes(plan.requests)
         return [_GroupLog(gid, request) for gid, request in plan.requests.items()]
 
     async def _plan(self, controller: ControllerClient, calls: GroupCalls, deadline: float) -> Plan:
@@ -245,24 +262,42 @@ class HistoryPager:
 
     async def _plan_with(self, config: Config, min_num: int, calls: GroupCalls, deadline: float) -> Plan:
         """The groups reply only once they have learned configuration `min_num`."""
-        joins = [(group.gid, group.joined) for group in config.groups.values()]
-        request = HistoryRequest(self._span, self._since_ms, min_num, joins, detail=self._detail)
+        request = self._first_request(config, min_num)
         return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)
+
+    def _first_request(self, config: Config, min_num: int) -> HistoryRequest:
+        joins = [(group.gid, group.joined) for group in config.groups.values()]
+        return HistoryRequest(self._span, self._since_ms, min_num, joins, detail=self._detail)
 
     async def _read(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> None:
         """Read the next page of a group's log."""
+        page = await self._advance(calls, log, deadline)
+        self._on_page(log.gid, page)
+        log.changes.extend(each for each in page.changes if self._lists_ttl_changes or not each.kept_version)
+
+    async def _read_votes(self, calls: GroupCalls, gid: Gid, request: HistoryRequest, deadline: float) -> None:
+        await self._advance(calls, _GroupLog(gid, request), deadline)
+
+    async def _advance(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> HistoryPage:
+        """Return the page at this position, and move the position past it."""
         request = log.request
         assert request is not None
         page = await read_page(calls, log.gid, request, deadline)
-        if not self._allows_gaps:
+        try:
             _check_page(log, request, page)
+        except ChangesLost:
+            if not self._allows_gaps:
+                raise
+            self.has_gap = True
         log.has_begun = True
-        self._on_page(log.gid, page)
-        log.changes.extend(each for each in page.changes if self._lists_ttl_changes or not each.kept_version)
+        self.is_detailed &= page.detailed_from_ms <= self._since_ms
         is_last = page.upto >= page.through or _is_cut_short(request, page)
+        if self._dates_transactions:
+            self._votes.add(log.gid, request, page, is_last)
         after_version = page.changes[-1].version if page.ends_inside_entry else 0
         following = request._replace(after=page.upto, through=page.through, after_version=after_version)
         log.request = None if is_last else following
+        return page
 
 
 async def _gather[T](calls: GroupCalls, work: list[Coroutine[Any, Any, T]]) -> list[T]:
@@ -328,7 +363,11 @@ async def _reachable_groups(
             finally:
                 asking.cancel()
     except TimeoutError:
-        raise Retriable("a group that has left may have some of the changes, but has not replied") from None
+        silent = min(leaving - reachable.keys(), default=min(leaving))
+        raise Retriable(
+            f"group {silent} has left and may have some of the changes, but has not replied. If it is stopped "
+            "for good, a longer timeout shows from when the history is complete"
+        ) from None
     return reachable
 
 

@@ -10,6 +10,7 @@ too, and a wrong clock on the caller's machine neither misses a recent mistake n
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -20,7 +21,10 @@ from shardkv.client.change_history.pager import (
     to_datetime,
     to_wall_ms,
 )
-from shardkv.shardctrler.shard_map import Gid
+from shardkv.client.change_history.plan import Plan
+from shardkv.client.change_history.survey import Survey
+from shardkv.client.snapshots.calls import GroupCalls
+from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.kv.history import Detail, HistoryPage, LoggedChange, LoggedTransaction, PreviousTtl
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util.text import format_time
@@ -49,6 +53,7 @@ class UndoPager(HistoryPager):
 
     _detail = Detail.FULL
     _lists_ttl_changes = True
+    _dates_transactions = False  # The plan does that, because it has all votes.
 
     def __init__(
         self, span: Span, since: datetime | float, until: datetime | float | None, allows_gaps: bool
@@ -70,7 +75,17 @@ class UndoPager(HistoryPager):
         self._groups_with_ttls: set[Gid] = set()  # The logs that have begun to record previous TTLs.
         self._newest_date = self._since  # The latest date of a listed change, except for those after `until`.
         self._transactions: list[LoggedTransaction] = []
-        self.is_detailed = True  # Whether each log so far has all transactions and TTL changes of the period.
+        self._read_upto: dict[Gid, int] = {}  # The last entry of each log that was read completely.
+        self._is_resumed = False
+
+    def resume(self) -> None:
+        """Let a finished listing continue with the changes that the groups have applied since its end.
+
+        A gap in those raises no error, so check `has_gap`.
+        """
+        assert self.is_done
+        self._logs = None
+        self._is_resumed = self._allows_gaps = True
 
     def take_transactions(self) -> list[LoggedTransaction]:
         """The transactions of the pages that were read since the last call."""
@@ -113,10 +128,26 @@ class UndoPager(HistoryPager):
     def _start_of_run(self) -> datetime:
         return to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
 
+    async def _plan_with(self, config: Config, min_num: int, calls: GroupCalls, deadline: float) -> Plan:
+        if not self._is_resumed:
+            return await super()._plan_with(config, min_num, calls, deadline)
+        # Newer changes are only spared, and never reverted. So they need no consistent cut, and pause no write.
+        request = self._first_request(config, min_num)
+        with closing(Survey(calls, config, request, deadline)) as survey:
+            trail = await survey.follow_trail()
+        requests = {
+            gid: request._replace(after=self._read_upto.get(gid, summary.after), through=summary.through)
+            for gid, summary in trail.summaries.items()
+        }
+        # The undo's own writes may have pushed older changes out of a log, but those were read before.
+        listed_ms = min(wall_ms for wall_ms, _ in self._clocks.values())
+        gaps = {gid: until_ms for gid, until_ms in trail.gaps.items() if until_ms > listed_ms}
+        return Plan(requests, gaps, frozenset(trail.leaving))
+
     def _on_page(self, gid: Gid, page: HistoryPage) -> None:
         self._clocks.setdefault(gid, (page.now_ms, asyncio.get_running_loop().time()))
         self._transactions += page.transactions
-        self.is_detailed &= page.detailed_from_ms <= self._since_ms
+        self._read_upto[gid] = min(page.upto, page.through)
 
     def _to_change(self, gid: Gid, logged: LoggedChange) -> TimedChange:
         deadline = None

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from shardkv import ChangesLost
+from shardkv import ChangesLost, DeadlineExceeded
 from shardkv.admin.local.startup import reasons_to_keep
 from shardkv.admin.session import Session
 from shardkv.shardctrler.nodes.options import OPTIONS as NODE_OPTIONS
@@ -89,6 +89,15 @@ async def test_only_a_group_that_had_retained_keys_is_needed(world):
     assert "can be stopped" in await leave(world, min({1, 2, 3} - {holder}))
     assert NEEDED in await leave(world, holder), "only its log shows that nothing has changed"
     assert await listed(world.clerk(), "a/", since) == []
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
+async def test_a_timeout_that_ends_the_search_for_the_group_names_it(world):
+    since, gid, _ = await write_and_leave(world)
+    clerk = world.clerk()
+    world.network.isolate(world.host_of(clerk).name, [process.address for process in world.of(gid)])
+    with pytest.raises(DeadlineExceeded, match=f"group {gid} has left.*a longer timeout"):
+        await listed(clerk, "a/", since, timeout=1)
 
 
 @pytest.mark.parametrize("restarts_empty", [False, True])
