@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from shardkv.client._sync.transactions import Transactions
@@ -31,9 +31,19 @@ from shardkv.client.undo.rules import Decision, UndoRules
 from shardkv.wire.kv.entries import FOR_READ
 from shardkv.wire.kv.frames import IF_VERSION, Status
 from shardkv.wire.kv.transactions import Body
-from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
+from shardkv.wire.kv.versions import ABSENT, fingerprint_of_version, pack_if_version
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util.text import plural
+
+
+@dataclass(frozen=True, slots=True)
+class _Run:
+    """What the steps of one call share once the history is read."""
+
+    plan: UndoPlan
+    pager: UndoPager
+    rules: UndoRules
+    timeout: float
 
 
 class Undo(Transactions):
@@ -62,9 +72,9 @@ class Undo(Transactions):
 
         It reverts whole transactions, or raises UndoConflict before the first write, and names the keys in the
         way. Those have changed after the period, or share a transaction with keys outside the range. A key that
-        changes during the call stops it with that error too, so stop the writers first. After another failure,
-        repeat the call with the same `since` and `until`. A timedelta names a later time at each call, so give
-        datetimes if you may have to repeat it.
+        is written during the call stops it with that error too, so stop the writers first. An expiry is no
+        write. After another failure, repeat the call with the same `since` and `until`. A timedelta names a
+        later time at each call, so give datetimes if you may have to repeat it.
 
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
           clock. A period that is reversed or in the future raises ValueError.
@@ -101,6 +111,7 @@ class Undo(Transactions):
             for _ in plan.finish(pager.period_ms(), has_all_transactions):
                 time.sleep(0)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, pager.is_detailed, is_strict)
+            run = _Run(plan, pager, rules, seconds)
 
             result: UndoResult[bytes] = UndoResult(pager.end_of_period(), gap)
             if not pager.is_detailed:
@@ -112,10 +123,10 @@ class Undo(Transactions):
                     raise UndoConflict(f"nothing was written, because {clock_fault}")
                 result.warnings.append(clock_fault)
             if is_strict or not partial:
-                self._check_plan(plan, rules, result.until, partial, seconds)
+                self._check_plan(run, result.until, partial)
             if on_start is not None:
                 on_start(result.until)
-            self._revert(plan, rules, result, dry_run, on_key, seconds)
+            self._revert(run, result, dry_run, on_key)
             return result
 
     def _absolute_period(
@@ -142,45 +153,38 @@ class Undo(Transactions):
             pager.end_of_period()  # This rejects a bad period before the remaining pages are read.
             plan.add([each for each in changes if isinstance(each, TimedChange)], pager.take_transactions())
 
-    def _check_plan(
-        self, plan: UndoPlan, rules: UndoRules, until: datetime, is_partial: bool, timeout: float
-    ) -> None:
+    def _check_plan(self, run: _Run, until: datetime, is_partial: bool) -> None:
         """Raise ChangesLost or UndoConflict, as far as the options ask for that. It writes nothing."""
         found: UndoResult[bytes] = UndoResult(until)
         conflicts = Conflicts()
-        for page in plan.pages(only_incomplete=not rules.is_strict):
-            decisions = self._decide(page, rules, timeout)
+        for page in run.plan.pages(only_incomplete=not run.rules.is_strict):
+            decisions, _ = self._decide(run, page)
             for record in page:
                 count_key(found, record.key, decisions[record.key].outcome)
                 conflicts.add(record, decisions[record.key])
         if not is_partial:
             check_complete(found)
-        if conflicts and rules.is_strict:
+        if conflicts and run.rules.is_strict:
             raise UndoConflict(f"nothing was written, because {conflicts.describe()}. {conflicts.advice()}")
 
     def _revert(
         self,
-        plan: UndoPlan,
-        rules: UndoRules,
+        run: _Run,
         result: UndoResult[bytes],
         dry_run: bool,
         on_key: Callable[[bytes, UndoOutcome], object] | None,
-        timeout: float,
     ) -> None:
         """Compare and write all keys, and add their outcomes to `result`."""
-        conflicts = Conflicts()
-        for page in plan.pages():
-            deadline = self._deadline(timeout)
-            decisions = self._decide(page, rules, timeout)
+        rules, conflicts = run.rules, Conflicts()
+        for page in run.plan.pages():
+            decisions, deadline = self._decide(run, page)
             for record in page:
                 conflicts.add(record, decisions[record.key])
             if conflicts and rules.is_strict:
                 raise _stopped(conflicts.describe(), result)
             changed: set[bytes] = set()  # These keys have changed since they were compared.
             if not dry_run:
-                written = self._write_units(page, decisions, result, deadline) if rules.is_strict else ()
-                remaining = {key: decision for key, decision in decisions.items() if key not in written}
-                changed = self._write_singly(remaining, deadline)
+                changed = self._write_page(run, page, decisions, result, deadline)
             for record in page:
                 if record.key in changed:
                     decisions[record.key] = Decision(UndoOutcome.WRITTEN_LATER)
@@ -195,33 +199,82 @@ class Undo(Transactions):
                 f"a transaction may be reverted only in part, because {conflicts.describe()}"
             )
 
-    def _decide(self, page: list[KeyRecord], rules: UndoRules, timeout: float) -> dict[bytes, Decision]:
-        entries = self._read_entries([record.key for record in page], FOR_READ, timeout)
-        return {record.key: rules.decide(record, to_entry(entries[record.key])) for record in page}
+    def _decide(self, run: _Run, records: list[KeyRecord]) -> tuple[dict[bytes, Decision], float]:
+        """Compare these keys. Returns the decisions, and the deadline that their writes share with the read."""
+        deadline = self._deadline(run.timeout)
+        entries = self._read_entries([record.key for record in records], FOR_READ, run.timeout)
+        vanished = [record for record in records if entries[record.key] is None and record.version != ABSENT]
+        if vanished:
+            # Only the log says whether these keys have expired, or somebody has written or deleted them.
+            spent = run.timeout - self._remaining(deadline)
+            run.pager.resume()
+            self._read_history(run.plan, run.pager, run.timeout)
+            if run.rules.has_gap or not run.pager.has_gap:  # A new gap may hide a write.
+                for record in vanished:
+                    run.plan.catch_up(record)
+            deadline = self._deadline(run.timeout) - spent  # The pages of the log had timeouts of their own.
+        decisions = {record.key: run.rules.decide(record, to_entry(entries[record.key])) for record in records}
+        return decisions, deadline
 
-    def _write_units(
+    def _write_page(
         self,
+        run: _Run,
         page: list[KeyRecord],
         decisions: dict[bytes, Decision],
         result: UndoResult[bytes],
         deadline: float,
     ) -> set[bytes]:
-        """Revert the page's units of several keys in one transaction, and return their keys."""
-        records = [record for record in page if decisions[record.key].outcome is not UndoOutcome.LOCK]
-        sizes = Counter(record.unit for record in records)
-        units = {record.unit for record in records if decisions[record.key].write and sizes[record.unit] > 1}
-        keys = [record.key for record in records if record.unit in units]
-        if not keys:
-            return set()
+        """Make the writes of a page, and return the keys that somebody has changed since their comparison.
+
+        A write also fails if its key has just expired. The key then gets a new decision, and the write is
+        repeated. Both loops end, because each round needs an expiry, and an absent key cannot expire again.
+        """
+        while linked := _linked_records(page, decisions) if run.rules.is_strict else []:
+            try:
+                unexpected = self._write_together(linked, decisions, deadline)
+            except TransactionTooLarge:  # Such keys are written one by one, like those of a huge unit.
+                break
+            if unexpected is None:
+                written = {record.key for record in linked}
+                page = [record for record in page if record.key not in written]
+                break
+            expired, deadline = self._decide_again(run, linked, decisions)
+            if unexpected not in expired:
+                raise _stopped(f"{quoted(unexpected)} changed after the period", result)
+        changed: set[bytes] = set()
+        while failed := self._write_singly({each.key: decisions[each.key] for each in page}, deadline):
+            expired, deadline = self._decide_again(
+                run, [each for each in page if each.key in failed], decisions
+            )
+            changed |= failed - expired
+            page = [each for each in page if each.key in expired]
+        return changed
+
+    def _decide_again(
+        self, run: _Run, records: list[KeyRecord], decisions: dict[bytes, Decision]
+    ) -> tuple[set[bytes], float]:
+        """Update the decisions of the keys that nobody has written. Returns those that have expired since."""
+        newer, deadline = self._decide(run, records)
+        expired = set()
+        for record in records:
+            old, new = decisions[record.key], newer[record.key]
+            if old.version != ABSENT and record.version == ABSENT and not record.is_written_later:
+                expired.add(record.key)
+            # An unchanged key needs the new write too, because its earlier TTL has less time left by now.
+            if record.key in expired or (new.version == old.version and old.write and new.write):
+                decisions[record.key] = new
+        return expired, deadline
+
+    def _write_together(
+        self, records: list[KeyRecord], decisions: dict[bytes, Decision], deadline: float
+    ) -> bytes | None:
+        """Revert these keys in one transaction, or return one that has changed. Raises TransactionTooLarge."""
+        keys = [record.key for record in records]
         expected = tuple((key, fingerprint_of_version(decisions[key].version)) for key in keys)
         writes = tuple((write[0], key, write[1]) for key in keys if (write := decisions[key].write))
-        with suppress(TransactionTooLarge):  # Such keys are written one by one, like those of a huge unit.
-            body = check_body(self._limits, Body(expected, (), writes))
-            status, unexpected = self._transact(body, self._remaining(deadline))
-            if status != Status.OK:
-                raise _stopped(f"{quoted(unexpected)} changed after the period", result)
-            return set(keys)
-        return set()
+        body = check_body(self._limits, Body(expected, (), writes))
+        status, unexpected = self._transact(body, self._remaining(deadline))
+        return None if status == Status.OK else unexpected
 
     def _write_singly(self, decisions: dict[bytes, Decision], deadline: float) -> set[bytes]:
         """Make each write if its key is unchanged, and return the other keys."""
@@ -240,6 +293,14 @@ class Undo(Transactions):
             if status != Status.OK:
                 changed.add(key)
         return changed
+
+
+def _linked_records(page: list[KeyRecord], decisions: dict[bytes, Decision]) -> list[KeyRecord]:
+    """The records of those units that have several keys, and need a write."""
+    records = [record for record in page if decisions[record.key].outcome is not UndoOutcome.LOCK]
+    sizes = Counter(record.unit for record in records)
+    units = {record.unit for record in records if decisions[record.key].write and sizes[record.unit] > 1}
+    return [record for record in records if record.unit in units]
 
 
 def _stopped(cause: str, result: UndoResult[bytes]) -> UndoConflict:

@@ -1,8 +1,9 @@
 """The plan of an undo: a record for each changed key (`records.py`), in a temporary SQLite database.
 
 The history is read once, before the first write. A second pass could not be relied on, because the undo's own
-writes may push the mistake out of a full log. SQLite keeps `CACHE_KB` in memory, and spills the remainder to a
-file that only this user can read, and that disappears with the process.
+writes may push the mistake out of a full log. Only newer changes are added later, which show whether a key that
+has vanished meanwhile has expired or was deleted. SQLite keeps `CACHE_KB` in memory, and spills the remainder
+to a file that only this user can read, and that disappears with the process.
 
 The changes are folded only when all have been read, because a cross-group transaction counts at the time of its
 last vote (`shardkv/state/change_details.py`), which may be listed after its first change.
@@ -71,6 +72,7 @@ _SELECT_CHANGES = f"""
         THEN coalesce((SELECT wall_ms FROM transactions WHERE id = transaction_id), -1)
         ELSE wall_ms END, {", ".join(_FACTS[2:])}
     FROM changes ORDER BY key, rowid"""
+_SELECT_NEWER = f"SELECT rowid, {', '.join(_FACTS)} FROM changes WHERE key = ? AND rowid > ? ORDER BY rowid"
 _SELECT_TRANSACTION = "SELECT is_outside, outside_key, first_record FROM transactions WHERE id = ?"
 _SELECT_RECORDS = f"""
     SELECT {", ".join(_STORED_FIELDS)}, unit_of(number) AS unit FROM records
@@ -85,6 +87,7 @@ class UndoPlan:
         self._execute = database.execute
         # A union-find forest over the records' numbers. A root is the first record of its unit.
         self._parents = array("q")
+        self._last_folded = 0  # The number of the last change that `finish` has seen.
         database.create_function("unit_of", 1, self._unit_of)
         # The transaction is never committed, so nothing is written to the file until the cache is full.
         for statement in (f"PRAGMA cache_size = -{CACHE_KB}", "PRAGMA journal_mode = OFF", "BEGIN", *_SCHEMA):
@@ -101,6 +104,7 @@ class UndoPlan:
 
     def finish(self, period_ms: range, has_all_transactions: bool) -> Iterator[None]:
         """Build the records, in short steps. If the listing may lack transactions, any keys may be linked."""
+        (self._last_folded,) = self._execute("SELECT coalesce(max(rowid), 0) FROM changes").fetchone()
         rows = enumerate(self._execute(_SELECT_CHANGES, (has_all_transactions,)), 1)
         for _, rows_of_key in groupby(rows, key=lambda each: each[1][1]):
             folder = KeyFolder(period_ms)
@@ -118,6 +122,15 @@ class UndoPlan:
                     yield
             self._execute(_ADD_RECORD, (number, *_stored_fields(record)))
 
+    def catch_up(self, record: KeyRecord) -> None:
+        """Update a page's record with the changes that were added after `finish`, which follow the period."""
+        folder, was_value_known = KeyFolder(range(0), record), record.is_value_known
+        for number, *facts in self._execute(_SELECT_NEWER, (record.key, self._last_folded)):
+            folder.add(number, ChangeFacts(*facts))
+        # If the key has expired with its earlier value, and the log lacks that, its unit must not be reverted.
+        record.is_written_later |= was_value_known and not record.is_value_known
+        self._load_previous(record)
+
     def late_commit_ms(self, end_ms: int) -> int | None:
         """The time of a transaction that `history` may list at `end_ms`, although its last vote was later."""
         commit_ms: int | None = self._execute(_SELECT_LATE_COMMIT, {"end": end_ms}).fetchone()[0]
@@ -129,9 +142,7 @@ class UndoPlan:
         size = 0
         for row in self._execute(_SELECT_RECORDS, (not only_incomplete,)):
             record = KeyRecord(*row)
-            if record.first_write:
-                query = "SELECT previous FROM changes WHERE rowid = ?"
-                (record.previous,) = self._execute(query, (record.first_write,)).fetchone()
+            self._load_previous(record)
             is_full = len(page) >= PAGE_KEYS or size >= PAGE_BYTES
             is_overfull = len(page) >= MAX_PAGE_KEYS or size >= MAX_PAGE_BYTES
             if is_overfull or (is_full and record.unit != page[-1].unit):
@@ -141,6 +152,11 @@ class UndoPlan:
             size += len(record.key) + len(record.previous or b"") + record.value_bytes
         if page:
             yield page
+
+    def _load_previous(self, record: KeyRecord) -> None:
+        if record.first_write:
+            query = "SELECT previous FROM changes WHERE rowid = ?"
+            (record.previous,) = self._execute(query, (record.first_write,)).fetchone()
 
     def _row_of(self, change: TimedChange) -> tuple[object, ...]:
         """The row of a change. It omits a large previous value that an earlier write makes unnecessary."""

@@ -36,6 +36,7 @@ class ChangeFacts(NamedTuple):
     is_value_known: bool
     is_ttl_known: bool
     deadline: float | None
+    previous_ttl: float | None  # The seconds that the previous value had left.
     version: int
     value_hash: int
     value_bytes: int
@@ -50,6 +51,9 @@ class KeyRecord:
     key: bytes
     is_ttl_known: bool  # False if the log does not say whether the earlier value had a TTL.
     deadline: float | None  # When that value would expire, by the client's monotonic clock (`pager.py`).
+    # An undo restores at most the seconds that this value had left when it was changed. This is None if it had
+    # no TTL, or if only the TTL was changed after the period, which no undo does.
+    max_restored_ttl: float | None
     first_write: int = 0  # The number of the change that has replaced that value, or 0 if the key still has it.
     is_value_known: bool = True  # False if the log lacks that value. `previous` then means nothing.
     version: int = ABSENT  # The version after the last logged change, or `ABSENT` if that was a deletion.
@@ -77,6 +81,7 @@ def facts_of(change: TimedChange) -> ChangeFacts:
         is_value_known=change.is_previous_known,
         is_ttl_known=was_absent or change.previous_ttl != PreviousTtl.UNKNOWN,
         deadline=change.deadline,
+        previous_ttl=None if change.deadline is None else (change.previous_ttl - PreviousTtl.DUE) / 1000,
         version=change.kept_version or version,
         value_hash=hash(change.value),
         value_bytes=change.kept_bytes or len(change.value or b""),
@@ -88,9 +93,10 @@ def facts_of(change: TimedChange) -> ChangeFacts:
 class KeyFolder:
     """Folds the changes of one key, which must be added in order."""
 
-    def __init__(self, period_ms: range) -> None:
+    def __init__(self, period_ms: range, record: KeyRecord | None = None) -> None:
+        """With a `record`, the folder updates that in place."""
         self._period_ms = period_ms
-        self._record: KeyRecord | None = None
+        self._record = record
         self._has_only_expired = True
         self.transactions: list[int] = []  # The ids of those that have changed the key in the period.
 
@@ -110,7 +116,8 @@ class KeyFolder:
         if record is None:
             if not is_in_period:
                 return
-            record = self._record = KeyRecord(change.key, change.is_ttl_known, change.deadline)
+            record = KeyRecord(change.key, change.is_ttl_known, change.deadline, change.previous_ttl)
+            self._record = record
         if change.is_write:
             if not record.first_write:
                 record.first_write = number
@@ -121,6 +128,8 @@ class KeyFolder:
         record.was_lock |= bool(change.replaces_lock)
         if not is_in_period:
             record.is_written_later |= not change.is_expiry
+            if not change.is_write:
+                record.max_restored_ttl = None
             return
         self._has_only_expired &= bool(change.is_expiry)
         if change.transaction_id:

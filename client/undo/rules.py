@@ -59,7 +59,7 @@ class UndoRules:
                 return Decision(UndoOutcome.WRITTEN_LATER)
             previous = current.value
         is_written_later = record.is_written_later or not is_as_logged
-        if self._is_as_before(record, previous, ttl, current):
+        if self._is_as_before(record, previous, ttl, current, is_written_later):
             return Decision(UndoOutcome.UNCHANGED, version, is_written_back=is_written_later)
         if is_written_later:
             return Decision(UndoOutcome.WRITTEN_LATER)
@@ -80,7 +80,12 @@ class UndoRules:
         return record.is_ttl_known or self.assumes_no_ttl
 
     def _is_as_before(
-        self, record: KeyRecord, previous: bytes | None, ttl: float | None, current: Entry | None
+        self,
+        record: KeyRecord,
+        previous: bytes | None,
+        ttl: float | None,
+        current: Entry | None,
+        is_written_later: bool,
     ) -> bool:
         """Whether the key has its earlier value, and `ttl` if the earlier TTL is known."""
         value = None if current is None else current.value
@@ -90,7 +95,12 @@ class UndoRules:
             return True
         if ttl is None or current.ttl is None:
             return ttl == current.ttl
-        return abs(ttl - current.ttl) <= TTL_TOLERANCE_SECONDS
+        max_ttl = ttl
+        if is_written_later and record.max_restored_ttl is not None:
+            # An earlier undo may have made that write. `ttl` counts wall time, but the key's TTL has since
+            # paused whenever its group had no leader. A key that was written later is spared in any case.
+            max_ttl = record.max_restored_ttl
+        return ttl - TTL_TOLERANCE_SECONDS <= current.ttl <= max_ttl + TTL_TOLERANCE_SECONDS
 
     def _is_as_logged(self, record: KeyRecord, current: Entry | None) -> bool:
         """Whether nobody has written the key since its last logged change."""

@@ -98,8 +98,7 @@ async def store_other_encoding(c: Case) -> None:
 CONFLICTS = (DeadlineExceeded, TransactionConflict)
 CLERK = {
     **{f"clerk.{method.name}": use_of(method) for method in METHODS},
-    # An undo goes on if its search for TTLs times out, because it does not depend on that.
-    "clerk.undo": per_request(lambda c: c.clerk.undo(c.low, since=c.since), limit=lambda timeout: 2 * timeout),
+    "clerk.undo": per_request(lambda c: c.clerk.undo(c.low, since=c.since)),
     "clerk.put, keeping the TTL": Use(lambda c: c.clerk.put(c.low, "1", keep_ttl=True)),
     "clerk.get, from any replica": Use(lambda c: c.clerk.get(c.low, consistency="any")),
     "clerk.get, stale": Use(lambda c: c.clerk.get(c.low, consistency="stale")),

@@ -13,7 +13,7 @@ from shardkv.client.txn import atomic
 from shardkv.client.undo import plan
 from shardkv.wire.util.text import format_time
 from tests.client.undo.undoing import begin_with_equal_clocks, now, one_group, outcomes, retaining, stored
-from tests.server.feature_levels import supporting
+from tests.server.feature_levels import request_level, supporting
 from tests.server.retained_changes import passed_time, retain
 from tests.server.retained_transactions import begin, commit_and_abandon, move, three_groups
 from tests.sim.faults.clocks import set_apart
@@ -66,6 +66,7 @@ def test_a_later_write_of_the_earlier_value_is_in_the_way(level):
         with supporting(level):
             await world.join(1)
             clerk, period = await transfer_twice(world, 50)
+        await request_level(await world.leader(1), 14)
         with pytest.raises(UndoConflict, match=r"1 key \('b'\) returned to the earlier state"):
             await clerk.undo("", **period)
 

@@ -131,9 +131,9 @@ async def test_before_level_14_no_key_is_deleted_on_a_guess(world):
     await clerk.put("c", "1", ttl=100)
     until = await now(world)
     await clerk.expire("a", None)
+    await request_level(await world.leader(1), 14)
     with pytest.raises(UndoConflict, match=r"1 key \('a'\) lost a TTL"):
         await clerk.undo("", since=since)
-    await request_level(await world.leader(1), 14)
     await asyncio.sleep(10)
     result = await clerk.undo("", since=since, until=until, partial=True)
     assert outcomes(result) == {"made_permanent": "a", "deleted": "c"}

@@ -13,6 +13,7 @@ Begin with `soak.py`.
     lease_soak.py          locks and registrations, with slow acquisitions and a long outage
     disaster_soak.py       recoveries and losses in the middle of changes of the map
     version_soak.py        versions and resumed watches, through upgrades and disasters
+    undo_soak.py           `history` from any time, and `undo` through outages while keys expire
     users_soak.py          users that lose permissions during partitions, restarts and recoveries
     verify_soak.py         `shardkv verify` under the faults of `soak.py`, which must raise no alarm
     raft_soak.py           one Raft group, with its log on a disk

@@ -30,6 +30,7 @@ SOAKS = {
     "node": Soak("tests.sim.soaks.node_soak", "--seed {seed}"),
     "liveness": Soak("tests.majority.liveness.soak"),
     "version": Soak("tests.sim.soaks.version_soak"),
+    "undo": Soak("tests.sim.soaks.undo_soak"),
     "disaster": Soak("tests.sim.soaks.disaster_soak"),
     "lane": Soak("tests.sim.soaks.lane_soak"),
     "queue": Soak("tests.sim.soaks.queue_soak"),

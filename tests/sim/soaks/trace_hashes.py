@@ -32,6 +32,7 @@ SOAKS = {
     "raft": "tests.sim.soaks.raft_soak",
     "shared": "tests.sim.soaks.shared_soak",
     "strike": "tests.sim.soaks.strike_soak",
+    "undo": "tests.sim.soaks.undo_soak",
     "users": "tests.sim.soaks.users_soak",
     "verify": "tests.sim.soaks.verify_soak",
     "version": "tests.sim.soaks.version_soak",
