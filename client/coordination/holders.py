@@ -5,11 +5,12 @@ whoever calls them:
 
 1. The end of a block releases only what a block has acquired, and `release` only what `acquire` has.
 2. A lock or a registration has at most one acquisition at a time. So rule 1 leaves only one candidate.
-3. A semaphore never has fewer slots than open blocks. The end of a block releases the slot of the newest block
-   that its task or thread has begun. If there is none, all slots stay until the object's last block ends.
-4. A pool can mislead that pairing, so it is unknown which slot a thread's block depends on. The loss of any
-   block's slot is therefore a loss for all open blocks, and no block begins until they have ended. Tasks
-   share a loss only after a block has ended in a task that had none open.
+3. An open block of a semaphore keeps its slot. The end of a `with` statement releases the slot that the same
+   statement has taken. Any other end, as by an `ExitStack`, releases the slot of the newest other block that
+   its request has begun (`reentry.py`). If there is none, all slots stay until the object's last block ends.
+4. A thread cannot be cancelled, and may read `lost` from the shared object. The loss of any block's slot is
+   therefore a loss for all open blocks, and no block begins until they have ended. Tasks share a loss only
+   after a block has ended in a task that had none open.
 
 Only the event loop of the clerk's core changes this state. Other threads read copies of its lists.
 """
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from shardkv.client.coordination.leases import Caller, Lease, LeaseKeepAlive
+from shardkv.client.coordination.reentry import CallSite
 
 
 @dataclass(eq=False)
@@ -35,6 +37,7 @@ class Acquisition:
     # The lock object, unless its collection may release the lease. The collection of a blocking clerk releases
     # its locks too, so this reference keeps a lock held although the program has dropped both.
     lock: object
+    opener: CallSite | None = None  # Only the block of a semaphore has this.
     lease: Lease | None = None  # It is set from the grant until the release.
     task: asyncio.Task[object] | None = None  # The task that a loss cancels.
     cancelling: int = 0  # That task's pending cancellations at the start of the block.
@@ -129,14 +132,24 @@ class Holders:
             acquisition.has_cancelled = True
             acquisition.task.cancel()
 
-    def ending_block(self, owner: object) -> Acquisition | None:
-        """Return the acquisition that is paired with the end of a block in this task or thread."""
+    def ending_block(self, end: CallSite | None) -> Acquisition | None:
+        """Return the acquisition whose block ends at `end`, if that is known. Only a semaphore needs `end`."""
         blocks = self.granted(is_block=True)
-        return blocks[0] if len(blocks) == 1 else newest_of(owner, blocks)
+        if end is None or len(blocks) == 1:
+            return next(iter(blocks), None)
+        openers = {each: each.opener for each in reversed(blocks) if each.opener is not None}
+        for block, opener in openers.items():
+            if end.is_in_statement_of(opener):
+                return block
+        wrapped = {block: opener for block, opener in openers.items() if not opener.is_statement}
+        for block, opener in wrapped.items():
+            if len(wrapped) == 1 or (opener.runner is end.runner and end.continues(opener)):
+                return block
+        return None
 
-    def end_block(self, owner: object) -> Release:
+    def end_block(self, end: CallSite | None) -> Release:
         """End one block."""
-        blocks, cohort, block = self.granted(is_block=True), self._cohort, self.ending_block(owner)
+        blocks, cohort, block = self.granted(is_block=True), self._cohort, self.ending_block(end)
         if not blocks:
             return Release([])
         if block is None:
@@ -166,6 +179,7 @@ class Holders:
     def _take(self, acquisition: Acquisition) -> list[Lease]:
         self._acquisitions.remove(acquisition)
         lease, acquisition.lease, acquisition.task = acquisition.lease, None, None
+        acquisition.opener = None  # It may refer to frames, and so to their local variables.
         return [] if lease is None else [lease]
 
 

@@ -21,8 +21,10 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from inspect import currentframe
 from math import inf
 from sys import is_finalizing
+from types import FrameType
 from typing import Any, Self
 
 from shardkv.client.coordination.holders import Acquisition, Holders, Release, newest_of
@@ -37,6 +39,7 @@ from shardkv.client.coordination.leases import (
 )
 from shardkv.client.coordination.leases import Holder as Holder
 from shardkv.client.coordination.leases import make_lock_request as make_lock_request
+from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.core.requests import check_seconds, check_value, quoted
 from shardkv.client.core.runtime.waiting import Event, LoopCall
 from shardkv.client.errors import ClerkClosed, ForkedClerk, LockLost, LockTimeout
@@ -165,16 +168,20 @@ class LockBase:
             if lease := holder.lease:  # Otherwise another thread has just released it.
                 return holder, lease
         if self._viewed is not None:
-            raise RuntimeError(
-                f"{self._request.name} is not held: the end of a block has released this slot. If blocks move"
-                " between threads or tasks, call `clerk.semaphore` for each use"
-            )
+            raise RuntimeError(f"{self._request.name} is not held: the end of a block has released this slot")
         raise self._not_held_error()
 
-    def _target_of(self, block: Acquisition) -> Self:
+    def _call_site(self, frame: FrameType | None) -> CallSite | None:
+        """Return where a block begins or ends. An object with one holder needs no such record."""
+        return None if self._request.capacity == 1 else CallSite(frame, current_owner())
+
+    def _open_block(self, block: Acquisition, opener: CallSite | None) -> Self:
         """Return the target of `with … as`. For a semaphore, that is a view of the block's own slot."""
-        if self._request.capacity == 1:
+        if opener is None:
             return self
+        if opener.is_statement:  # It needs no frames, which would keep this object from being collected.
+            opener.forget_frames()
+        block.opener = opener
         view = copy(self)  # It shares the holders and the waiters.
         view._viewed, view._origin = block, self._origin or self
         view._last_lost = block.lost
@@ -387,22 +394,23 @@ class AsyncLock(LockBase):
         return await self._release_leases(keep_alive, end, kind)
 
     async def __aenter__(self) -> Self:
+        opener = self._call_site(currentframe())
         block = await self._acquire(self._request, is_block=True)
         assert block is not None
         if not self._request.is_registration:
             block.task = asyncio.current_task()
             block.cancelling = block.task.cancelling() if block.task is not None else 0
-        return self._target_of(block)
+        return self._open_block(block, opener)
 
     async def __aexit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        keep_alive, owner = self._keep_alive_for_exit(), current_owner()
+        keep_alive, end = self._keep_alive_for_exit(), self._call_site(currentframe())
         if keep_alive is None:
             return
-        block = self._holders.ending_block(owner)
+        block = self._holders.ending_block(end)
         if block is not None and block.task is not None and block.has_cancelled:
             if block.task.uncancel() <= block.cancelling and kind is asyncio.CancelledError:
                 kind = None  # Swallow the cancellation that this lock caused, as `asyncio.timeout` does.
-        if await self._release(keep_alive, partial(self._holders.end_block, owner), kind) and kind is None:
+        if await self._release(keep_alive, partial(self._holders.end_block, end), kind) and kind is None:
             raise self._lost_error()
 
 
@@ -494,16 +502,17 @@ class Lock(LockBase):
         return call.result()
 
     def __enter__(self) -> Self:
+        opener = self._call_site(currentframe())
         block = self._acquire(self._request, is_block=True)
         assert block is not None
-        return self._target_of(block)
+        return self._open_block(block, opener)
 
     @ends_block
     def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        keep_alive = self._keep_alive_for_exit()
+        keep_alive, end = self._keep_alive_for_exit(), self._call_site(currentframe())
         if keep_alive is None:
             return
-        if self._release(keep_alive, partial(self._holders.end_block, current_owner()), kind) and kind is None:
+        if self._release(keep_alive, partial(self._holders.end_block, end), kind) and kind is None:
             raise self._lost_error()
 
     def __del__(self) -> None:

@@ -1,8 +1,8 @@
-"""Reads from the call stack whether a thread is still inside a transaction's block (`txn/blocks.py`).
+"""Reads from the call stack whether a thread is still inside a block that it has opened.
 
 A pool's thread serves one request after another, so a block that it has opened may belong to an earlier one.
-The answer decides only whether a nested transaction is rejected. It sees through `contextlib` and other
-context managers that wrap a transaction.
+The answer decides whether a nested transaction is rejected (`txn/blocks.py`), and which slot of a semaphore the
+end of a block releases (`holders.py`). It sees through `contextlib` and other context managers that wrap ours.
 """
 
 from __future__ import annotations
@@ -18,11 +18,15 @@ ACQUIRE_METHODS = ("acquire", "enter_context", "enter_async_context")
 
 
 class CallSite:
-    """Where a program has opened a block."""
+    """Where a program opens or ends a block."""
 
     def __init__(self, frame: FrameType | None, runner: object) -> None:
         """`frame` is that of the method which the program has called. `runner` is its thread or task."""
         self.runner = runner
+        caller = None if frame is None else frame.f_back
+        self._caller_id = id(caller)
+        # Whether a `with` statement has called the method itself, without a wrapper or an `ExitStack`.
+        self.is_statement = caller is not None and _is_entering_block(caller)
         # The ids of the frames that have opened the block, by a `with` statement or through an `ExitStack`.
         self._openers: set[int] = set()
         # A frame may end before the block does, and only a reference keeps its id unique. A `with` statement
@@ -51,6 +55,13 @@ class CallSite:
         if isinstance(self.runner, asyncio.Task) or self.runner is threading.main_thread():
             return True
         return bool(opener._openers & self._stack)
+
+    def is_in_statement_of(self, opener: CallSite) -> bool:
+        """Return whether this call comes from the frame whose `with` statement has opened the block.
+
+        That frame exists until the statement ends, so its id is unique, in whichever thread it runs by then.
+        """
+        return opener.is_statement and opener._caller_id == self._caller_id
 
     def forget_frames(self) -> None:
         """Free the local variables of the frames, once the block has ended."""

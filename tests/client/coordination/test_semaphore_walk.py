@@ -41,7 +41,7 @@ class Walk:
         self._begun[worker] += 1
 
     def end(self):
-        """Return the worker in which the next block ends."""
+        """Return the next block that ends, and the worker in which it does."""
         block = self.rng.choice(self.open)
         if not self.misleads:
             block = [each for each in self.open if each.worker == block.worker][-1]
@@ -53,7 +53,7 @@ class Walk:
             self._begun[worker] -= 1
         else:
             self._unpaired += 1
-        return worker
+        return block, worker
 
     def check(self, held):
         assert len(held) == len(self.open) + self._unpaired
@@ -63,26 +63,43 @@ class Walk:
             assert all(block.view.held for block in self.open)
 
 
+def by_statement(semaphore):
+    with semaphore as view:
+        yield view
+
+
+def by_method_calls(semaphore):
+    """The semaphore cannot tell which block such an end belongs to."""
+    yield semaphore.__enter__()
+    semaphore.__exit__(None, None, None)
+
+
 @pytest.mark.processes
-@pytest.mark.parametrize("misleads", [False, True], ids=["threads", "pools"])
+@pytest.mark.parametrize("open_block", [by_statement, by_method_calls])
 @pytest.mark.parametrize("seed", range(3))
-def test_threads_keep_enough_slots_and_miss_no_loss(shardkv_clerk, seed, misleads):
-    semaphore, walk, held = shardkv_clerk.semaphore("a", SLOTS, ttl=6, wait=0), Walk(seed, misleads), []
+def test_the_blocks_of_a_pool_keep_their_slots_and_miss_no_loss(shardkv_clerk, seed, open_block):
+    semaphore, walk, held = shardkv_clerk.semaphore("a", SLOTS, ttl=6, wait=0), Walk(seed, misleads=True), []
+    generators = {}
     with ExitStack() as stack:
         workers = [stack.enter_context(ThreadPoolExecutor(1)) for _ in range(WORKERS)]
 
         def end():
-            workers[walk.end()].submit(semaphore.__exit__, None, None, None).result()
+            block, worker = walk.end()
+            workers[worker].submit(next, generators.pop(block), None).result()
 
         steps = 0
         while steps < 80 or len(walk.open) < 2:
             steps += 1
             if walk.begins(held):
-                worker = walk.rng.randrange(WORKERS)
-                walk.add(worker, workers[worker].submit(semaphore.__enter__).result())
+                worker, generator = walk.rng.randrange(WORKERS), open_block(semaphore)
+                walk.add(worker, workers[worker].submit(next, generator).result())
+                generators[walk.open[-1]] = generator
             else:
                 end()
-            walk.check(held := list(shardkv_clerk.scan(keys_only=True)))
+            held = list(shardkv_clerk.scan(keys_only=True))
+            assert all(each.key in held and each.view.held and not each.lost.is_set() for each in walk.open)
+            if open_block is by_statement or not walk.open:
+                assert len(held) == len(walk.open)
 
         shardkv_clerk.delete(walk.rng.choice(held))
         assert all(block.lost.wait(30) for block in walk.open)
@@ -127,7 +144,7 @@ async def test_tasks_keep_enough_slots(group, clerk):
                 worker = walk.rng.randrange(WORKERS)
                 walk.add(worker, await workers[worker].call(semaphore.__aenter__()))
             else:
-                await workers[walk.end()].call(semaphore.__aexit__(None, None, None))
+                await workers[walk.end()[1]].call(semaphore.__aexit__(None, None, None))
             walk.check(held := [key async for key in clerk.scan(prefix="a/", keys_only=True)])
     for worker in workers:
         worker.task.cancel()

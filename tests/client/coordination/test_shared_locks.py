@@ -188,9 +188,60 @@ def test_blocks_may_move_between_the_threads_of_pools(shardkv_clerk):
         older, newer = (pool.submit(next, block).result() for block in blocks)
         assert pool.submit(lambda: older.fence).result() != newer.fence
     assert next(holder, None) is next(blocks[1], None) is None
-    assert older.held and shardkv_clerk.count(prefix="b/") == 2
+    assert older.held and shardkv_clerk.count(prefix="b/") == 1
     blocks[0].close()
     assert shardkv_clerk.count() == 0
+
+
+def by_statement(semaphore):
+    with semaphore as slot:
+        yield slot
+
+
+def by_exit_stack(semaphore):
+    with ExitStack() as stack:
+        yield stack.enter_context(semaphore)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("dependency", [by_statement, by_exit_stack])
+@pytest.mark.parametrize("other", [by_statement, by_exit_stack])
+def test_the_end_of_a_block_in_a_pool_releases_its_own_slot(shardkv_clerk, dependency, other):
+    semaphore = shardkv_clerk.semaphore("a", 2)
+    older, newer = dependency(semaphore), other(semaphore)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(next, older).result()
+        key, _ = pool.submit(next, newer).result().pair
+        pool.submit(next, older, None).result()
+        assert list(shardkv_clerk.scan(keys_only=True)) == [key]
+        pool.submit(next, newer, None).result()
+    assert shardkv_clerk.count() == 0
+
+
+@pytest.mark.processes
+def test_an_exit_stack_that_closes_inside_a_statement_leaves_its_slot_alone(shardkv_clerk):
+    semaphore, stack = shardkv_clerk.semaphore("a", 2), ExitStack()
+    stack.enter_context(semaphore)
+    with semaphore as slot:
+        stack.close()
+        assert list(shardkv_clerk.scan(keys_only=True)) == [slot.pair[0]]
+    assert shardkv_clerk.count() == 0
+
+
+@against_one_group
+async def test_the_end_of_an_async_generator_releases_its_own_slot(group, clerk):
+    semaphore = clerk.semaphore("a", 2)
+
+    async def dependency():
+        async with semaphore as slot:
+            yield slot
+
+    older, newer = dependency(), dependency()
+    await anext(older)
+    key, _ = (await anext(newer)).pair
+    await older.aclose()
+    assert [each async for each in clerk.scan(prefix="a/", keys_only=True)] == [key]
+    await newer.aclose()
 
 
 @pytest.mark.processes
