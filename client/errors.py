@@ -196,7 +196,7 @@ class OutcomeUnknown(DeadlineExceeded, kind="OutcomeUnknown"):
     """The write was sent, but no reply shows whether it was applied. It may still take effect later.
 
     If it takes effect, it does so before any later write of the same clerk to the same key. The later write
-    waits for at most a minute, so a server that was suspended for longer can break this order.
+    waits until the outcome is known, or fails at its own timeout and does nothing.
     """
 
     claim: Claim | None = None
