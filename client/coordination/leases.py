@@ -572,6 +572,13 @@ class LeaseKeepAlive:
         if self._releases:
             await asyncio.wait(self._releases, timeout=timeout)
 
+    def leave_locks_to_expire(self) -> None:
+        """Stop renewing the locks, and report them as lost, but do not release them. See `release_at_exit`."""
+        for lease in list(self._leases):
+            if not lease.is_registration:
+                lease.is_owned = False
+                self._lose(lease, is_closing=True)
+
     async def release_at_exit(self, timeout: float) -> None:
         """Release the registrations, and wait for the replies.
 

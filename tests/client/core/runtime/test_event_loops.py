@@ -125,16 +125,45 @@ def test_a_closed_clerk_stays_closed_on_every_loop(shardkv_async_clerk: AsyncSha
 
 
 @pytest.mark.processes
-def test_the_end_of_a_loop_releases_its_locks(
+def test_the_end_of_a_loop_leaves_its_locks_to_expire_and_ends_its_registrations(
     shardkv_async_clerk: AsyncShardClerk, shardkv_clerk: ShardClerk
 ) -> None:
+    lock = shardkv_async_clerk.lock("job", ttl=600)
+
     async def take() -> None:
-        await shardkv_async_clerk.lock("job", ttl=600).__aenter__()
-        assert await shardkv_async_clerk.holder("job") is not None
+        await lock.acquire()
+        await shardkv_async_clerk.lock("brief", ttl=2).acquire()
+        await shardkv_async_clerk.register("service", "here", ttl=600).acquire()
 
     asyncio.run(take())
-    with shardkv_clerk.lock("job", wait=30):
+    assert lock.lost.is_set() and not lock.held
+    assert shardkv_clerk.holder("job") is not None
+    assert shardkv_clerk.get("service") is None
+    with shardkv_clerk.lock("brief", wait=30):
         pass
+
+
+@pytest.mark.processes
+def test_a_loop_that_ends_releases_the_locks_of_its_blocks_and_of_a_closed_clerk(
+    shardkv_async_clerk: AsyncShardClerk, shardkv_clerk: ShardClerk
+) -> None:
+    async def hold(is_held: asyncio.Event) -> None:
+        async with shardkv_async_clerk.lock("block", ttl=600):
+            is_held.set()
+            await asyncio.Event().wait()
+
+    async def leave_a_task_behind() -> asyncio.Task[None]:
+        task = asyncio.create_task(hold(is_held := asyncio.Event()))
+        await is_held.wait()
+        return task
+
+    async def close() -> None:
+        await shardkv_async_clerk.lock("closed", ttl=600).acquire()
+        await shardkv_async_clerk.close()
+
+    asyncio.run(leave_a_task_behind())
+    asyncio.run(close())
+    assert shardkv_clerk.count() == 0
 
 
 @pytest.mark.processes
