@@ -27,12 +27,11 @@ from typing import NamedTuple
 from shardkv.client.errors import BadRequest, ShardKVError
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
-from shardkv.wire.kv.frames import FIRST_KEY, MalformedFrame
+from shardkv.wire.kv.frames import FIRST_KEY, MAX_U32, MalformedFrame
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.read_fences import (
     CLOSES,
     ID_BYTES,
-    MAX_HOLD_SECONDS,
     MAX_KEYS,
     MAX_REQUEST_BYTES,
     METHOD,
@@ -52,6 +51,8 @@ PRIORITIES = (Priority.FIRST, *RETRY_PRIORITIES)
 # A hold lasts this long, plus twice the RTT or the time of the last attempt. That is the delay by a dead clerk.
 MIN_HOLD_SECONDS = 0.1
 HOLD_SECONDS_PER_KEY = 0.0001
+# After this many attempts, the requested hold doubles with each, because slow transactions may lock the keys.
+SHORT_ATTEMPTS = 4
 # An opening takes at most this share of the caller's time, which leaves enough for a read from a follower.
 OPENING_SHARE = 0.3
 WAIT_SHARE = 0.5  # The same for the wait before an opening.
@@ -166,7 +167,7 @@ class ReadFence:
     def __init__(self, client: ReadFenceClient, priorities: Sequence[Priority] = PRIORITIES) -> None:
         """The reader has one attempt for each of `priorities`."""
         self._client, self._now = client, client.calls.now
-        self._priorities = list(priorities)  # Those of the remaining attempts.
+        self._priorities, self._attempts = priorities, 0
         self._requests: dict[Gid, FenceRequest] = {}  # Those of the open attempt.
         self._opened_at = 0.0
         self._retry_at = -inf  # The time at which all groups expect to give a hold.
@@ -210,7 +211,7 @@ class ReadFence:
     async def wait_for_turn(self, deadline: float) -> bool:
         """Wait until the next attempt can expect a hold. Returns False if there is none, or no time for it."""
         wait = max(0.0, self._retry_at - self._now())
-        if not self._priorities or wait >= WAIT_SHARE * (deadline - self._now()):
+        if self._attempts == len(self._priorities) or wait >= WAIT_SHARE * (deadline - self._now()):
             return False
         if wait:
             await asyncio.sleep(wait)
@@ -225,12 +226,14 @@ class ReadFence:
 
         expected_seconds = max(self.attempt_seconds, *map(self._client.rtt, parts))
         hold_seconds = MIN_HOLD_SECONDS + HOLD_SECONDS_PER_KEY * len(whole.keys) + 2 * expected_seconds
+        hold_seconds *= 2 ** max(0, self._attempts + 1 - SHORT_ATTEMPTS)
         common = whole._replace(
             action=Action.READ if whole.action is Action.READ_ALONE and len(parts) > 1 else whole.action,
             id=self._client.calls.rng.randbytes(ID_BYTES),
-            priority=self._priorities.pop(0),
-            hold_ms=ceil(1000 * min(hold_seconds, MAX_HOLD_SECONDS)),
+            priority=self._priorities[self._attempts],
+            hold_ms=min(ceil(1000 * hold_seconds), MAX_U32),
         )
+        self._attempts += 1
         self._opened_at = self._now()
         requests = {gid: common._replace(keys=keys, spans=spans) for gid, (keys, spans) in parts.items()}
         self._requests, self._is_confirmed = requests, False

@@ -71,6 +71,8 @@ class RecoveryOptions:
     max_prepared_seconds: float = 5.0
     # Each scan multiplies the time of the slowest clerk by this, so that the timeout shrinks again.
     slowest_decay: float = 0.96
+    # If a participant stays prepared for this long, a read fence does not wait for the group's locks.
+    stalled_seconds: float = 1.0
     # After this long, the status reports a prepared transaction as stuck.
     stuck_seconds: float = 10.0
     # The number of recovery tasks that run at a time.
@@ -127,6 +129,7 @@ class TransactionResolver(Service):
         self._scan_task: asyncio.Task[None] | None = None
         # When this leader first saw each prepared participant.
         self._first_seen_at: dict[ParticipantKey, float] = {}
+        self.is_stalled = False  # Whether the last scan has found a participant older than `stalled_seconds`.
         # A decaying maximum of the seconds that clerks took to decide a participant.
         self._slowest_seconds = 0.0
         self._tasks: dict[ParticipantKey, asyncio.Task[ResolveAction | None]] = {}
@@ -218,6 +221,7 @@ class TransactionResolver(Service):
                 await asyncio.sleep(OPTIONS.scan_seconds * intervals)
         finally:
             self._first_seen_at = {}
+            self.is_stalled = False
             self._due = []
             self._scan_task = None
             cancel(*self._tasks.values(), self._collector_task)
@@ -271,6 +275,7 @@ class TransactionResolver(Service):
         waited = [now - self._first_seen_at[key] for key in ended_by_clerks]
         self._slowest_seconds = max([*waited, OPTIONS.slowest_decay * self._slowest_seconds])
         self._first_seen_at = first_seen_at
+        self.is_stalled = now - min(first_seen_at.values(), default=now) >= OPTIONS.stalled_seconds
         self._tried_at = {key: at for key, at in self._tried_at.items() if key in first_seen_at}
         self._findings = {key: findings for key, findings in self._findings.items() if key in first_seen_at}
 

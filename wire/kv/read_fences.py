@@ -58,7 +58,7 @@ class Priority(IntEnum):
 
 
 class Outcome(IntEnum):
-    NOT_SERVED = 0  # The group does not serve all of the keys, or a restore is writing some.
+    NOT_SERVED = 0  # The group does not serve all of the keys, or some are blocked for long.
     OPENED = 1  # The read fence is open, but its keys may be written.
     HELD = 2  # The read fence is open, the leader holds back writes to its keys, and earlier ones have ended.
     UNCHANGED = 3

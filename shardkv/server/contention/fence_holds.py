@@ -49,6 +49,8 @@ class HoldOptions:
     burst_seconds: float = 0.01
     # With more debt than this, not even an urgent opening gets a hold.
     max_debt_seconds: float = 0.05
+    # Once writes have been delayed for this long, they go before all further holds.
+    join_seconds: float = 0.005
     # If a hold has delayed writes until its time was up, its connection gets none for this multiple of that
     # time, unless it still closes the fence.
     probation_factor: float = 10.0
@@ -79,6 +81,7 @@ class FenceHolds:
         self._bytes = 0
         self._delaying: set[bytes] = set()  # The ids of the standing holds that have rejected a write.
         self._charged_until = self._loop.time()
+        self._delay_began_at = 0.0  # When `_delaying` last ceased to be empty.
         self._budget = TokenBucket(OPTIONS.share, OPTIONS.burst_seconds, self._charged_until)
         self._is_round_open = False
         # For each connection on probation, the fence that it has not closed, and the end of the probation.
@@ -102,7 +105,8 @@ class FenceHolds:
 
     def _admit(self, priority: Priority) -> bool:
         balance = self._charge()
-        if priority is Priority.NONE or balance < -OPTIONS.max_debt_seconds:
+        is_too_late = self._delaying and self._loop.time() > self._delay_began_at + OPTIONS.join_seconds
+        if priority is Priority.NONE or is_too_late or balance < -OPTIONS.max_debt_seconds:
             return False
         if priority is Priority.FIRST:
             return balance >= OPTIONS.burst_seconds / 2
@@ -168,6 +172,7 @@ class FenceHolds:
         if held:
             self._charge()
             if not self._delaying:
+                self._delay_began_at = self._charged_until
                 self._budget.take(OPTIONS.retry_seconds, self._charged_until)
             for id in self.standing.keys() - self._delaying:
                 if any(self.standing[id].ranges.overlaps(*span) for span in spans):

@@ -36,8 +36,8 @@ from shardkv.wire.kv.read_fences import (
     Outcome,
 )
 
-# Whenever this share of its hold has passed, an opening resolves the transactions that it waits for.
-RESOLVE_SHARE = 0.1
+# An opening waits for prepared transactions for this share of the hold that it requests.
+LOCK_WAIT_SHARE = 0.2
 
 
 class ReadFenceService(Service):
@@ -80,6 +80,8 @@ class ReadFenceService(Service):
     async def _open(self, request: FenceRequest, ranges: KeyRanges, size: int) -> FenceReply:
         if max(map(len, request.keys), default=0) > self._limits.key_bytes:
             return FenceReply(Outcome.NOT_SERVED)  # An ordinary read reports the key.
+        if self._resolver.is_stalled and self._is_locked(ranges):
+            return FenceReply(Outcome.NOT_SERVED)  # A hold would delay the writers of the other keys in vain.
         if request.action is Action.READ_ALONE:
             await self._replica.read_barrier()
             if self._serves(ranges) and not self._is_locked(ranges) and (values := self._values(request.keys)):
@@ -101,27 +103,21 @@ class ReadFenceService(Service):
     async def _drain(self, request: FenceRequest, ranges: KeyRanges) -> bool:
         """Wait for the writes that began before the hold. Returns False if the hold or the term ends first.
 
-        A transaction that is prepared here may be held back in another group, by the same read fence. Resolving
-        it ends that deadlock, and also spares the wait for a distant or dead coordinator.
+        A transaction that is prepared here may be held back in another group, by the same read fence. To end
+        that deadlock, the reader soon gives way, so that it never makes a transaction abort.
         """
         replica = self._replica
         proposed_index, term = last_log_index(replica), replica.term
-        interval = RESOLVE_SHARE * request.hold_ms / 1000
-        resolve_at = self._now() + interval
+        give_way_at = self._now() + LOCK_WAIT_SHARE * request.hold_ms / 1000
         while request.id in self._holds.standing and replica.is_leader and replica.term == term:
             is_applied = self._machine.applied.index >= proposed_index
             if is_applied and not self._is_locked(ranges):
                 return True
-            if self._is_full():
+            if self._is_full() or (is_applied and self._now() >= give_way_at):
                 break
-            if self._now() >= resolve_at:
-                resolve_at = self._now() + interval
-                for participant in list(self._resolver.prepared_writers(ranges)) if is_applied else ():
-                    self._resolver.start(participant)
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(resolve_at):
+                async with asyncio.timeout_at(give_way_at if is_applied else None):
                     await replica.wait_for_ready()
-            replica.check_running()
         return False
 
     def _values(self, keys: Sequence[bytes]) -> list[bytes | None]:

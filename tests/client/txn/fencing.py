@@ -62,3 +62,16 @@ def without_read_fences(world):
         return await call(source, address, method, payload, timeout)
 
     world.network.call = call_older_server
+
+
+def deny_writes(world, clerk, before_denial=lambda: asyncio.sleep(0)):
+    """From now on, this clerk may only read."""
+    call = world.network.call
+
+    async def call_as_reader(source, address, method, payload, timeout):
+        if method != "kv.write" or source != world.host_of(clerk).name:
+            return await call(source, address, method, payload, timeout)
+        await before_denial()
+        return reject(Code.DENIED, "this user may only read")
+
+    world.network.call = call_as_reader

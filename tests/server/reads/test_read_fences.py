@@ -80,13 +80,14 @@ async def test_a_close_notices_an_expiry_and_on_request_a_new_deadline(world):
 
 
 @with_two_groups
-async def test_an_acknowledged_transaction_fails_a_close_until_a_held_opening_has_resolved_it(world):
+async def test_an_acknowledged_transaction_fails_a_close_until_it_is_resolved(world):
     reader, writer = await ready_clerk(world), await ready_clerk(world)
     lose_decisions(world, writer)
     assert await writer.atomic().put(HERE, "1").put(THERE, "1").commit()
     fence = await open_fence(reader, priorities=NO_HOLD)
     assert fence.values == {HERE: None, THERE: None} and not await fence.close(now() + 1)
-    fence = await open_fence(reader)
+    fence = ReadFence(reader._core.read_fences)
+    assert await fence.open(BOTH, now() + 10, action=Action.READ, needs_hold=True)
     assert fence.values == {HERE: b"1", THERE: b"1"} and await fence.close(now() + 1)
 
 
@@ -174,6 +175,28 @@ async def test_a_reader_that_never_closes_delays_writers_briefly_and_other_reade
     await opening
     assert max(delays) < 1.3 and sum(delay > 0.02 for delay in delays) == 1
     assert (await open_fence(reader)).is_held
+
+
+@with_two_groups
+async def test_readers_give_way_to_a_transaction_whose_parts_arrive_far_apart(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    late_link = world.host_of(writer).name, world.of(2)[0].address
+    world.network.distance = lambda *link: 0.2 if link == late_link else 0.0
+    commit = asyncio.create_task(timed(writer.atomic().put(HERE, "1").put(THERE, "1").commit()))
+    while not commit.done():
+        assert len(set((await reader.read_atomic(BOTH.keys)).values())) == 1
+    assert await commit < 1
+
+
+@with_two_groups
+async def test_a_key_that_a_dead_group_keeps_locked_gets_no_hold(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    lose_decisions(world, writer)
+    assert await writer.atomic().put(HERE, "1").put(THERE, "1").commit()
+    await world.crash(world.of(2)[0])
+    await asyncio.sleep(2)
+    assert not await ReadFence(reader._core.read_fences).open(ReadSet([HERE, OTHER]), now() + 10)
+    assert (await open_fence(reader, ReadSet([OTHER]))).is_held
 
 
 @with_two_groups
