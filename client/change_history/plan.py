@@ -10,17 +10,18 @@ its writes only when it *resolves* (applies) it. So the logs' present ends may o
 The ends are first tried by a double collect, which disturbs nobody: the planner asks the groups twice for
 summaries of their logs (two *surveys*, see `wire/kv/log_summary.py`). A transaction that is acknowledged, or
 resolved anywhere, before the first survey ends was prepared everywhere by then. If the second survey finds
-nothing prepared and no log grown, all its writes lie before the ends. Otherwise a read snapshot, which waits
-for prepared transactions and cannot starve, provides the cut. It is closed at once.
+nothing prepared and no log grown, all its writes lie before the ends. Otherwise a read fence provides the
+cut: while the holds of all groups stand, no transaction on the keys is prepared. If there is no such hold, a
+read snapshot takes its place, and is closed at once.
 
 A change must preserve these invariants. `tests/client/undo/test_change_history_plan.py` checks them against a
 model of two-phase commit, and `tests/server/test_history_trail.py` in simulated clusters.
 
 1. A plan includes all writes of each transaction that was acknowledged before the planning began.
-2. Its cut is consistent. Without a snapshot, as on a full disk, the surveys are repeated until the timeout.
-3. The cut leaves no hole in a key's changes. If a migration completes around a snapshot, the planning restarts.
-4. A snapshot pauses writes, so it is taken only if the surveys find a prepared transaction, or if several
-   groups serve the keys and their summaries change.
+2. Its cut is consistent. Without either, as on a full disk, the surveys are repeated until the timeout.
+3. The cut leaves no hole in a key's changes. If a migration completes around the cut, the planning restarts.
+4. Writes are paused only if the surveys find a prepared transaction, or if several groups
+   serve the keys and their summaries change.
 5. Only the groups on the trail are read, each from where it first held the keys. A broken trail proves nothing
    about who held them, so then every group that replies is read for the whole period.
 
@@ -38,11 +39,13 @@ from shardkv.client.change_history.survey import Survey, Trail
 from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.client.snapshots.coordinator import MIGRATING, SnapshotCoordinator, close_snapshot
+from shardkv.client.txn.read_fences import RETRY_PRIORITIES, ReadFence, ReadFenceClient, ReadSet
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.read_fences import Action
 
-SNAPSHOT_SECONDS = 5.0  # A snapshot gets this long, but at most half of the remaining time.
+SNAPSHOT_SECONDS = 5.0  # A read fence or a snapshot gets this long, but at most half of the remaining time.
 
 
 class Plan(NamedTuple):
@@ -75,10 +78,11 @@ class HistoryPlanner:
     async def plan(self, allows_gaps: bool) -> Plan:
         """Raises ShardKVError, or Retriable if the caller should try again with the latest shard map."""
         with closing(self._new_survey()) as survey:
+            began_at = self._calls.now()
             trail = await survey.follow_trail()
             if trail.gaps and not allows_gaps:
                 return Plan({}, trail.gaps, frozenset(trail.leaving))
-            trail, ends = await self._find_cut(trail)
+            trail, ends = await self._find_cut(trail, survey_seconds=self._calls.now() - began_at)
             requests: dict[Gid, HistoryRequest] = {}
             if trail.is_broken:  # Any group may have held the keys, so each one that replies is read.
                 requests = dict.fromkeys(await survey.responsive_groups(), self._request)
@@ -88,12 +92,12 @@ class HistoryPlanner:
             requests[gid] = self._request._replace(after=after, through=ends.get(gid, summary.through))
         return Plan(requests, trail.gaps, frozenset(trail.leaving))
 
-    async def _find_cut(self, first: Trail) -> tuple[Trail, dict[Gid, int]]:
+    async def _find_cut(self, first: Trail, survey_seconds: float) -> tuple[Trail, dict[Gid, int]]:
         """Return the trail to list, and the last entries of those logs that must end before their summaries."""
         if (stable := await self._double_collect(first)) is not None:
             return stable, {}
         try:
-            ends = await self._snapshot_indexes()
+            ends = await self._fenced_indexes(survey_seconds) or await self._snapshot_indexes()
         except ShardKVError as error:
             return await self._wait_for_quiet(first, error), {}
         last = await self._follow_trail()
@@ -128,16 +132,33 @@ class HistoryPlanner:
         second = await self._follow_trail()
         return second if not _preparing(second) and _tails(second) == _tails(first) else None
 
+    async def _fenced_indexes(self, survey_seconds: float) -> dict[Gid, int]:
+        """The entries at which the groups hold back all writes to the keys, or nothing. Raises ShardKVError."""
+        fence = ReadFence(ReadFenceClient(self._calls), RETRY_PRIORITIES)
+        fence.attempt_seconds = survey_seconds
+        deadline = self._deadline_of_pause()
+        try:
+            while await fence.open(ReadSet((), [self._request.span]), deadline, needs_hold=True):
+                indexes = fence.log_indexes
+                if await fence.close(deadline, Action.CLOSE_HOLD):
+                    return indexes
+            return {}
+        finally:
+            fence.release()
+
     async def _snapshot_indexes(self) -> dict[Gid, int]:
         """The entries at which the groups open a snapshot of the keys. Raises ShardKVError."""
         calls = self._calls
-        remaining = self._deadline - calls.now()
-        deadline = calls.now() + min(SNAPSHOT_SECONDS, remaining / 2)
+        deadline = self._deadline_of_pause()
         snapshot = await SnapshotCoordinator(calls, deadline).take(KeyRanges.of([self._request.span]))
         indexes = {part.gid: part.log_index for part in snapshot.parts}
         clean_up = calls.start_clean_up(partial(close_snapshot, calls, snapshot.id, indexes))
         await asyncio.wait([clean_up], timeout=self._deadline - calls.now())
         return indexes
+
+    def _deadline_of_pause(self) -> float:
+        now = self._calls.now()
+        return now + min(SNAPSHOT_SECONDS, (self._deadline - now) / 2)
 
     async def _follow_trail(self) -> Trail:
         with closing(self._new_survey()) as survey:

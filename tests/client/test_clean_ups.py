@@ -17,6 +17,7 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.snapshots import CONTROL_METHOD, Action, SnapshotRequest
 from shardkv.wire.kv.transactions import Body, fingerprint_of_pairs
 from tests.client.both_clerks import run_with_blocking_clerk
+from tests.client.txn.fencing import without_read_fences
 from tests.server.retained_changes import listed
 from tests.server.retained_transactions import begin, three_groups
 from tests.sim.faults.cancellations import cancel_clerk_tasks
@@ -160,6 +161,7 @@ async def test_the_pages_of_a_validation_share_its_deadline(world):
 @three_groups
 async def test_a_history_closes_its_snapshot_after_its_timeout(world):
     clerk, since = await begin(world)
+    without_read_fences(world)
 
     async def keep_writing():
         while True:

@@ -15,6 +15,7 @@ from shardkv.client.change_history import survey as history_survey
 from shardkv.client.change_history.pager import _is_cut_short
 from shardkv.client.errors import OutOfSpace
 from shardkv.state import commands
+from tests.client.txn.fencing import calls_of, without_read_fences
 from tests.server.retained_changes import listed, passed_time, retain
 from tests.server.retained_transactions import begin, commit_and_abandon, move, three_groups
 from tests.sim.world import in_world
@@ -59,8 +60,9 @@ async def test_a_stuck_transaction_fails_only_the_history_of_its_own_keys(world)
 
 
 @three_groups
-async def test_without_a_snapshot_keys_are_listed_only_once_they_are_quiet(world):
+async def test_without_a_read_fence_or_a_snapshot_keys_are_listed_only_once_they_are_quiet(world):
     clerk, since = await begin(world)
+    without_read_fences(world)
     read_page = history_survey.read_page
 
     async def write_first(*arguments):
@@ -101,16 +103,17 @@ async def test_no_listing_ends_within_a_concurrent_transaction(world):
 @three_groups
 async def test_a_move_just_after_the_cut_leaves_no_hole_in_a_keys_changes(world):
     clerk, since = await begin(world)
-    close = history_plan.close_snapshot
+    cut = history_plan.HistoryPlanner._fenced_indexes
 
-    async def close_and_move(*arguments):
-        await close(*arguments)
+    async def cut_and_move(*arguments):
+        indexes = await cut(*arguments)
         await clerk.put("a", "2")
         await move(world, b"a", 3)
         await clerk.put("a", "3")
+        return indexes
 
     await commit_and_abandon(world, "1")
-    with mock.patch.object(history_plan, "close_snapshot", close_and_move):
+    with mock.patch.object(history_plan.HistoryPlanner, "_fenced_indexes", cut_and_move):
         assert await values(clerk, "a", since) == b"123"
 
 
@@ -121,6 +124,27 @@ async def test_a_listing_of_quiet_keys_writes_nothing(world):
     await clerk.put("a", "1")
     with mock.patch.object(history_plan, "SnapshotCoordinator", None):
         assert await values(clerk, "", since) == b"1"
+
+
+@pytest.mark.costly
+@three_groups
+async def test_distant_listings_of_changing_and_expiring_keys_need_no_snapshot(world):
+    writer, since = await begin(world)
+    distant = [world.clerk(timeout=10) for _ in range(3)]
+    names = {world.host_of(clerk).name for clerk in distant}
+    world.network.distance = lambda source, target: 0.15 if names & {source, target} else 0.0
+    calls = [calls_of(world, clerk) for clerk in distant]
+
+    async def list_twice(number, clerk):
+        await asyncio.sleep(0.4 * number)
+        for _ in range(2):
+            assert await listed(clerk, "", since)
+
+    listings = asyncio.gather(*map(list_twice, range(3), distant))
+    while not listings.done():
+        await asyncio.gather(writer.put("a", "1", ttl=0.05), writer.put("z", "1"), asyncio.sleep(0.1))
+    await listings
+    assert not any("kv.snapshot" in each for each in calls)
 
 
 # ---- The groups that held the keys

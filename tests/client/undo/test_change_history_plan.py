@@ -68,6 +68,7 @@ class Planning:
             Survey=lambda *_: self._survey,
             SnapshotCoordinator=self._coordinator,
             close_snapshot=close_snapshot,
+            ReadFence=lambda *_: mock.Mock(open=mock.AsyncMock(return_value=False)),
         ):
             return (await planner.plan(allows_gaps=True)).requests
 
