@@ -37,6 +37,7 @@ from tests.mutants import (
     locks,
     members,
     raft,
+    read_fences,
     reads,
     sessions,
     shards,
@@ -61,10 +62,10 @@ from tests.raft.protocol import test_leases_and_quorums, test_message_checks, te
 from tests.server import test_group_levels, test_watches
 from tests.server import test_transactions as steps
 from tests.server.migration import test_migration
-from tests.server.reads import test_reply_limits
+from tests.server.reads import test_read_fences, test_reply_limits
 from tests.server.writes import test_group_commit
 from tests.shardctrler import test_controller
-from tests.sim import lock_order, loop, lost_groups, raft_walk, snapshotting
+from tests.sim import fenced_reads, lock_order, loop, lost_groups, raft_walk, snapshotting
 from tests.sim.models import migration_chain
 from tests.sim.raft import operators
 from tests.sim.soaks import raft_soak, soak, strike_soak, users_soak
@@ -122,6 +123,10 @@ def lock_order_scenario(seed: int) -> None:
 
 def snapshots_scenario(seed: int) -> None:
     snapshotting.run_seed(seed)
+
+
+def read_fences_scenario(seed: int) -> None:
+    fenced_reads.run_seed(seed)
 
 
 def migration_orders(seed: int) -> None:
@@ -472,6 +477,11 @@ MUTANTS: dict[Patch, Finder] = {
     transactions.an_unreachable_participant_has_voted_yes: walk(strikes_scenario, 30, first_seed=1),
     transactions.an_unreachable_participant_has_aborted: walk(strikes_scenario, 30, first_seed=1),
     transactions.a_failed_recovery_is_not_repeated: walk(strikes_scenario, 30, first_seed=1),
+    # ---- Read fences
+    read_fences.a_close_overlooks_writes: walk(read_fences_scenario, 30, first_seed=4),
+    read_fences.a_close_overlooks_prepared_transactions: invariant(
+        test_read_fences.test_an_acknowledged_transaction_fails_a_close_until_it_is_resolved
+    ),
     # ---- Read snapshots
     snapshots.a_barrier_is_released_early: walk(snapshots_scenario, 60, first_seed=2),
     snapshots.an_expired_barrier_counts: walk(snapshots_scenario, 60, first_seed=8),

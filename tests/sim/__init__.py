@@ -44,5 +44,6 @@ Every other file is a command, such as `python -m tests.sim.soaks.soak`:
     lost_groups.py         groups and controllers that lose all their disks
     slow_sweep.py          what clients see when parts are slow
     snapshotting.py        read snapshots
+    fenced_reads.py        read fences, in the same scenario
     table_moves.py         crashes while a shard moves as tables
 """

@@ -45,6 +45,8 @@ LIMIT_SECONDS = 600.0
 class Snapshotting:
     """Callers that take snapshots of the keys of `transacting`, and read them in every way."""
 
+    new_clerk: Callable[[], AsyncShardClerk]  # The scenario below sets it. No fault ends such a clerk.
+
     def __init__(self, seed: int, transacting: Transacting, pause_seconds: float = 1.0) -> None:
         self._rng, self._transacting, self._pause_seconds = Random(seed), transacting, pause_seconds
         self.counts = Counter[str]()
@@ -89,7 +91,9 @@ class Snapshotting:
             self.counts["snapshots read"] += 1
 
 
-async def scenario(seed: int, printing: Callable[[str], None] | None = None) -> Counter[str]:
+async def scenario(
+    seed: int, printing: Callable[[str], None] | None = None, readers: type[Snapshotting] = Snapshotting
+) -> Counter[str]:
     """Run one seed. Raises AssertionError (including NotSerializable), or TimeoutError if something got
     stuck.
     """
@@ -107,18 +111,19 @@ async def scenario(seed: int, printing: Callable[[str], None] | None = None) -> 
         world.trace_messages(printing)
     try:
         with mock.patch.object(group, "SnapshotService", partial(SnapshotService, options=options)):
-            return await _scenario(world, rng, seed)
+            return await _scenario(world, rng, seed, readers)
     except Exception, asyncio.CancelledError:
         world.check_failures()  # A failure inside a replica is the better explanation.
         raise
 
 
-async def _scenario(world: World, rng: Random, seed: int) -> Counter[str]:
+async def _scenario(world: World, rng: Random, seed: int, readers: type[Snapshotting]) -> Counter[str]:
     await world.start_all()
     await world.join(1, 2)
     await world.settle()
     transacting, counts, uneven = Transacting(seed, letters=4), Counter[str](), set[str]()
-    snapshotting = Snapshotting(seed, transacting, pause_seconds=0.05)
+    snapshotting = readers(seed, transacting, pause_seconds=0.05)
+    snapshotting.new_clerk = partial(world.clerk, 5.0)
     # The requests of one snapshot reach the groups at different times, so that transactions fit in between.
     world.network.distance = lambda source, _: rng.choice([0, 0, 0.05]) if source in uneven else 0.0
 
@@ -180,18 +185,20 @@ async def _change_map(world: World, rng: Random, change: str, keys: list[bytes])
             await world.merge(shard.id, force=True)
 
 
-def run_seed(seed: int, printing: Callable[[str], None] | None = None) -> Counter[str]:
+def run_seed(
+    seed: int, printing: Callable[[str], None] | None = None, readers: type[Snapshotting] = Snapshotting
+) -> Counter[str]:
     with loop.logging_disabled():
-        return loop.run(scenario(seed, printing), limit=LIMIT_SECONDS, seed=seed)
+        return loop.run(scenario(seed, printing, readers), limit=LIMIT_SECONDS, seed=seed)
 
 
-def main() -> None:
+def main(run_one: Callable[..., Counter[str]] = run_seed) -> None:
     parser = seed_parser(default_seeds=500)
     parser.add_argument("--seed", type=int, help="run this one only")
     parser.add_argument("--trace", action="store_true", help="print every message, fault and change of state")
     options = parser.parse_args()
     seeds = seed_range(options) if options.seed is None else [options.seed]
-    run = partial(run_seed, printing=print if options.trace else None)
+    run = partial(run_one, printing=print if options.trace else None)
     sys.exit(run_seeds(run, seeds, replay="--seed {seed} --trace"))
 
 

@@ -69,6 +69,7 @@ COMMANDS = {
     "tests.sim.soaks.balance_soak": SEEDS_7_AND_8,
     "tests.sim.coord_model": "2 7",
     "tests.sim.soaks.node_soak": f"{SEEDS_7_AND_8} --probes",
+    "tests.sim.fenced_reads": SEEDS_7_AND_8,
     "tests.sim.raft_walk": "7 2",
     "tests.sim.snapshotting": SEEDS_7_AND_8,
     "tests.sim.table_moves": "2 7",
