@@ -15,7 +15,17 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-CLIENT_API = ("clerk", "single_keys", "keys", "namespaces", "queues", "snapshots", "transactions", "undo")
+CLIENT_API = (
+    "clerk",
+    "single_keys",
+    "keys",
+    "namespaces",
+    "queues",
+    "snapshots",
+    "transactions",
+    "undo",
+    "fenced_reads",
+)
 MADE = {
     **{f"client/_async/{name}.py": f"client/_sync/{name}.py" for name in CLIENT_API},
     "shardkv/admin/api/async_admin.py": "shardkv/admin/api/blocking_admin.py",

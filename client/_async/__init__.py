@@ -12,6 +12,7 @@ both twins in `client/coordination/locks.py`, `client/watches/api.py` or `client
     opening.py      a result that can be awaited, or entered with `async with`
 
 `transactions.py`, `snapshots.py`, `queues.py`, `namespaces.py` and `undo.py` have one feature each.
+`fenced_reads.py` has the steps of the transactions that only read.
 The twin of `driver.py` is handwritten. A new argument of the constructor also belongs in `client/endpoint.py`.
 
 It may import `client/` and `wire/`.

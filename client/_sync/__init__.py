@@ -1,4 +1,5 @@
-"""The blocking API, which begins in `clerk.py`. All its files are generated, except for `driver.py`.
+"""The blocking API. Begin with `clerk.py`, which combines `keys.py`, `transactions.py` and the other parts.
+All of these files are generated, except for `driver.py`.
 
 To change a call, edit `client/_async/`, and run `python -m scripts.unasync`.
 

@@ -599,8 +599,9 @@ class ReadValidation:
     `on_reply`.
     """
 
-    def __init__(self, body: Body, max_bytes: int = MAX_PART_BYTES) -> None:
-        """`max_bytes` is the size limit of one operation."""
+    def __init__(self, body: Body, max_bytes: int = MAX_PART_BYTES, is_fenced: bool = False) -> None:
+        """`max_bytes` is the size limit of one operation. A read fence takes the place of the second round."""
+        self._is_fenced = is_fenced
         self._pieces = split_to_fit(body, max_bytes)
         self._attempt = 0
         self.outcome: tuple[int, bytes] | None = None
@@ -635,7 +636,7 @@ class ReadValidation:
             self._compared.append((compared, position))
             if remainder is not None:
                 self._pending.append(remainder)
-            if not self._pending and len(self._compared) == 1:
+            if not self._pending and (self._is_fenced or len(self._compared) == 1):
                 self.outcome = Status.OK, b""
         else:
             self._confirmed += 1

@@ -22,6 +22,7 @@ from tests.client.timed_calls import (
     WITHOUT_REQUEST,
     Call,
 )
+from tests.client.txn.fencing import without_read_fences
 from tests.helpers.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
@@ -110,6 +111,7 @@ def test_each_request_is_slow_but_in_time(rtt: float, monkeypatch: pytest.Monkey
 
 @in_world(replicas=1, controllers=1)
 async def test_the_timeout_covers_all_attempts_of_a_call_that_conflicts(world: World) -> None:
+    without_read_fences(world)  # With them, the atomic reads would be in time.
     writer, reader = world.clerk(), world.clerk()
     await reader.multi_get([LOW, HIGH])
     world.network.slow.update({(server, world.host_of(reader).name): 0.1 for server in world.processes})

@@ -11,9 +11,9 @@ import pytest
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import Busy, DeadlineExceeded, PermissionDenied, SnapshotExpired, TransactionConflict
 from shardkv.client.txn import buffer
-from shardkv.wire.calls import Code, reject
 from tests.client.one_clerk import LENIENT, against_one_group
 from tests.client.one_group import OneGroup
+from tests.client.txn.fencing import deny_writes, without_read_fences
 from tests.gateway.grpc_world import HERE, THERE
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
@@ -21,33 +21,21 @@ from tests.sim.world import in_world
 with_two_groups = in_world(groups=(1, 2), replicas=1, controllers=1)
 
 
-def deny_writes(world, clerk, before_denial=lambda: asyncio.sleep(0)):
-    """From now on, this clerk may only read."""
-    call = world.network.call
-
-    async def call_as_reader(source, address, method, payload, timeout):
-        if method != "kv.write" or source != world.host_of(clerk).name:
-            return await call(source, address, method, payload, timeout)
-        await before_denial()
-        return reject(Code.DENIED, "this user may only read")
-
-    world.network.call = call_as_reader
-
-
 @mock.patch.object(buffer, "MAX_VALIDATION_ATTEMPTS", 0)  # Reads alone never validate anything.
 @with_two_groups
 async def test_a_snapshot_validates_a_readers_values_but_neither_versions_nor_ttls(world):
     clerk = world.clerk()
     version = await clerk.put_if(HERE, "1", 0, ttl=60)
+    without_read_fences(world)
     deny_writes(world, clerk)
     assert await clerk.atomic().expect(HERE, "1").expect_absent(THERE).commit()
     assert not await clerk.atomic().expect(HERE, "2").expect_absent(THERE).commit()
-    with pytest.raises(PermissionDenied):
-        await clerk.atomic().expect_version(HERE, version).expect_absent(THERE).commit()
+    with pytest.raises(DeadlineExceeded, match="not validated"):
+        await clerk.atomic().expect_version(HERE, version).expect_absent(THERE).commit(timeout=1)
     with pytest.raises(PermissionDenied):
         await clerk.atomic().expect(HERE, "1").put(HERE, "2").commit()
-    with pytest.raises(PermissionDenied):
-        async with clerk.transaction() as tx:
+    with pytest.raises(DeadlineExceeded, match="not validated"):
+        async with clerk.transaction(timeout=1) as tx:
             await tx.get_entry(HERE)
             await tx.get(THERE)
 
@@ -56,6 +44,7 @@ async def test_a_snapshot_validates_a_readers_values_but_neither_versions_nor_tt
 @with_two_groups
 async def test_a_readers_atomic_read_takes_the_values_of_its_snapshot_instead_of_starting_again(world):
     clerk, writer = world.clerk(), world.clerk()
+    without_read_fences(world)
     deny_writes(world, clerk, lambda: writer.incr(HERE))  # Each attempt to commit is too late.
     assert await clerk.read_atomic([HERE, HERE + b"2"]) == {HERE: b"1", HERE + b"2": None}
 
@@ -64,6 +53,7 @@ async def test_a_readers_atomic_read_takes_the_values_of_its_snapshot_instead_of
 @with_two_groups
 async def test_a_readers_atomic_read_has_a_conflict_instead_of_a_denial_if_it_gets_no_snapshot(world):
     clerk, writer = world.clerk(), world.clerk()
+    without_read_fences(world)
     deny_writes(world, clerk, lambda: writer.incr(HERE))
     no_snapshot = mock.patch.object(clerk, "_take_snapshot", side_effect=Busy("too many snapshots"))
     with no_snapshot, pytest.raises(TransactionConflict, match="no snapshot"):
@@ -75,6 +65,7 @@ async def test_a_readers_atomic_read_has_a_conflict_instead_of_a_denial_if_it_ge
 async def test_a_readers_commit_replaces_lost_snapshots_until_its_timeout(world):
     clerk, loop = world.clerk(), asyncio.get_running_loop()
     await clerk.put(HERE, "1")
+    without_read_fences(world)
     deny_writes(world, clerk)
     validate, lost_until = clerk._validate_in_snapshot, loop.time() + 3
 

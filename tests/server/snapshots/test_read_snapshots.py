@@ -25,6 +25,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv.key_ranges import EVERY_KEY, KeyRanges
 from shardkv.wire.kv.snapshots import IDLE_SECONDS, Action, Outcome, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.fairness import OWNER
+from tests.client.txn.fencing import without_read_fences
 from tests.gateway.grpc_world import Context, follower, identity, service_at
 from tests.helpers.cases import cases
 from tests.server.snapshots.barriers import KEYS, before_release, fill
@@ -589,8 +590,9 @@ async def test_a_snapshot_expires_when_the_last_replica_has_lost_it(world):
 
 @pytest.mark.costly
 @in_world(controllers=1)
-async def test_read_atomic_does_not_starve(world):
+async def test_read_atomic_does_not_starve_without_read_fences(world):
     clerk, keys = await fill(world)
+    without_read_fences(world)
     is_over = False
 
     async def transfer():

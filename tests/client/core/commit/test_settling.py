@@ -15,6 +15,7 @@ from shardkv.wire.kv.frames import ABANDON
 from shardkv.wire.kv.transactions import MAX_KEYS
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import DONE, LOST, MUTE, operations
+from tests.client.txn.fencing import without_read_fences
 from tests.sim.world import in_world
 
 LOW, HIGH = "1/a", "z/a"
@@ -106,6 +107,7 @@ async def test_a_settle_that_times_out_without_a_shard_map_abandons_no_part(worl
 @mock.patch.object(buffer, "MAX_VALIDATION_ATTEMPTS", 0)  # As for keys that keep changing, a commit validates.
 @with_two_groups
 async def test_execute_has_an_unknown_outcome_only_if_it_has_sent_its_writes(world):
+    without_read_fences(world)
     clerk = world.clerk()
     version = await clerk.put_if(LOW, "0", 0)
     for atomic in (clerk.atomic().expect(LOW, "1"), clerk.atomic().expect_version(LOW, version)):
