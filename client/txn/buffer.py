@@ -315,7 +315,8 @@ class TransactionBuffer:
         # The keys of required locks. Only their values are validated, because a renewal changes the deadline.
         self.required: set[bytes] = set()
         self.conditions = Body()  # Further expectations, which the commit validates besides the reads.
-        # The reads that have added no key or page: entries after their values, and a rejected commit.
+        # The reads that have added no key or page: entries after their values, a rejected commit, and those
+        # that are not linearizable by themselves.
         self._second_reads = 0
         # Each key's writes, starting with its last put or delete.
         self._writes: dict[bytes, list[tuple[int, bytes]]] = {}
@@ -356,6 +357,10 @@ class TransactionBuffer:
 
     def record_rejection(self) -> None:
         """Record that the servers have rejected a write. That may depend on the key's value, like a read."""
+        self._second_reads += 1
+
+    def require_validation(self) -> None:
+        """Record that a value may be stale, so that it must be validated even if it stays the only one."""
         self._second_reads += 1
 
     def entry(self, key: bytes) -> WireEntry | None:

@@ -134,6 +134,24 @@ async def test_a_function_that_leaves_its_fence_is_validated_as_usual(world):
     assert len(runs) == 3 and await clerk.get(THERE) == b"written"
 
 
+@with_two_groups
+async def test_a_rerun_takes_its_values_from_the_opening_and_validates_even_a_single_one(world):
+    clerk, writer, runs = await ready_clerk(world), await ready_clerk(world), []
+    calls = calls_of(world, clerk)
+
+    async def read(tx):
+        calls.clear()
+        if len(runs) == 1:
+            await writer.incr(HERE)  # It outwaits the hold, so the opening's value is outdated.
+        runs.append(await (tx.get(HERE) if runs else tx.get_many(KEYS)))
+        assert len(runs) == 1 or not calls
+        if len(runs) == 1:
+            await writer.incr(HERE)
+
+    await clerk.transact(read)
+    assert runs[1:] == [b"1", b"2"]
+
+
 def test_a_read_set_covers_its_keys_and_ranges_and_the_deadlines_of_its_keys():
     fenced = ReadSet([b"a"], [(b"m", b"p")])
     assert fenced.covers(ReadSet([b"a", b"n"], [(b"m", b"o")]))
