@@ -10,7 +10,7 @@ there will be some. So waiting readers return together, and share one *round*. W
 opening's `Priority`:
 
     FIRST   if writers have hardly been delayed of late. Otherwise it would spend the tokens of waiting readers.
-    RETRY   if the bucket is not in debt, which begins a round, or if no hold has ended since the round began.
+    RETRY   if the next round is due, which begins it, or if no hold has ended since it began.
     URGENT  also with a small debt, because the rounds of a reader's groups need not coincide.
 """
 
@@ -83,7 +83,9 @@ class FenceHolds:
         self._charged_until = self._loop.time()
         self._delay_began_at = 0.0  # When `_delaying` last ceased to be empty.
         self._budget = TokenBucket(OPTIONS.share, OPTIONS.burst_seconds, self._charged_until)
+        self._last_delay_seconds = 0.0  # How long it stayed so the time before, up to `burst_seconds`.
         self._is_round_open = False
+        self._next_round_at: float | None = None  # All waiting readers are told this one time.
         # For each connection on probation, the fence that it has not closed, and the end of the probation.
         self._probations: dict[Hashable, tuple[bytes, float]] = {}
 
@@ -110,8 +112,9 @@ class FenceHolds:
             return False
         if priority is Priority.FIRST:
             return balance >= OPTIONS.burst_seconds / 2
-        if balance >= 0:
-            self._is_round_open = True
+        is_due = balance >= 0 if self._next_round_at is None else self._loop.time() >= self._next_round_at
+        if is_due:
+            self._is_round_open, self._next_round_at = True, None
         return self._is_round_open or priority is Priority.URGENT
 
     def end(self, id: bytes) -> None:
@@ -123,7 +126,12 @@ class FenceHolds:
 
     def wait_seconds(self) -> float:
         """The time until the caller's next attempt can expect a hold."""
-        return max(-self._charge() / OPTIONS.share, self._probation_seconds())
+        now, debt = self._loop.time(), -self._charge()
+        if self._next_round_at is None or debt > OPTIONS.max_debt_seconds:
+            if self._delaying:  # This delay probably lasts as long as the previous one.
+                debt += max(0.0, self._delay_began_at + self._last_delay_seconds - now)
+            self._next_round_at = now + debt / OPTIONS.share if debt > 0 else None
+        return max((self._next_round_at or now) - now, self._probation_seconds())
 
     def stop(self) -> None:
         for id in list(self.standing):
@@ -137,6 +145,8 @@ class FenceHolds:
         self._locks.remove((), hold.request.keys, hold.request.spans)
         self._bytes -= hold.size
         self._charge()
+        if self._delaying == {id}:
+            self._last_delay_seconds = min(self._loop.time() - self._delay_began_at, OPTIONS.burst_seconds)
         self._delaying.discard(id)
         self._is_round_open = False
 
