@@ -113,6 +113,21 @@ class RedisSource:
                 self._report.note(f"{self._denied:,} {noun} not copied, because Redis's ACL denies {them}")
             self._note_other_databases()
 
+    def sample_sizes(self) -> Iterator[tuple[bytes, float]]:
+        """Random keys of strings, each with the bytes that it stands for. A server may deny the commands."""
+        for node in self._nodes:
+            with self._translate_errors(), suppress(ResponseError):
+                total: Any = node.dbsize()
+                pipeline: Any = node.pipeline(transaction=False)
+                for _ in range(min(total, PAGE_KEYS)):
+                    pipeline.randomkey()
+                keys = [key for key in pipeline.execute() if key]
+                for key in keys:
+                    pipeline.strlen(key)
+                for key, length in zip(keys, pipeline.execute(raise_on_error=False), strict=True):
+                    if isinstance(length, int):
+                        yield key, (len(key) + length) * total / len(keys)
+
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
         """Turn the errors of redis-py into RedisFailure."""

@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from shardkv.admin.data import load_dump
+from shardkv.admin.data.key_sample import MAX_KEYS, KeySample
 from shardkv.admin.data.load_dump import BatchLoader, Importer, LoadInput
 from shardkv.admin.errors import Failed
 from shardkv.cli.shared.progress import counting_keys
@@ -40,11 +41,11 @@ class Target:
     """A cluster that takes keys and values of up to 4 bytes, and fails at the key "down"."""
 
     def __init__(self):
-        self.keys, self.notes, self.passes = [], [], []
+        self.keys, self.notes, self.passes, self.samples = [], [], [], []
 
     def load(self, *files, after=0, needs_unique_keys=False):
         clerk = double_of(ShardClerk, limits=lambda: Limits(key_bytes=4, value_bytes=4))
-        importer = Importer(lambda: nullcontext(clerk), self._progress, self.notes.append)
+        importer = Importer(lambda: nullcontext(clerk), self._progress, self.notes.append, self.samples.append)
         with patch.object(load_dump, "start_batch", self._start_batch):
             count = importer.load_files(files, after, needs_unique_keys)
         self.notes += importer.report.notes
@@ -66,6 +67,25 @@ def test_a_file_at_the_clusters_limits_is_checked_only_once():
     target = Target()
     assert target.load(file_of("a.jsonl", ["1234"], "1234")) == 1
     assert target.passes == ["checked", "loaded"]
+    assert not target.samples, "a small load does not ask for the free space"
+
+
+def test_a_large_load_makes_room_for_the_records_that_it_will_write(monkeypatch):
+    monkeypatch.setattr(load_dump, "LARGE_LOAD_BYTES", 1000)
+    target = Target()
+    target.load(file_of("a.jsonl", ["old"] * 900 + ["new"] * 900), file_of("b.jsonl", ["two"] * 900), after=900)
+    (sample,) = target.samples
+    assert set(sample.keys) == {b"new", b"two"} and sample.total_bytes == pytest.approx(7200, rel=0.1)
+
+
+@pytest.mark.parametrize("sizes", [(100, 100), (10, 30), (1, 1 << 20), (64, 64, 64, 64)])
+def test_a_sample_is_bounded_and_has_the_shares_of_alternating_prefixes(sizes):
+    sample = KeySample()
+    for _ in range(20_000):
+        for prefix, size in enumerate(sizes):
+            sample.add(b"%d" % prefix, size)
+    assert len(sample.keys) <= MAX_KEYS and sample.total_bytes == pytest.approx(20_000 * sum(sizes), rel=0.05)
+    assert sample.keys.count(b"0") / len(sample.keys) == pytest.approx(sizes[0] / sum(sizes), abs=0.05)
 
 
 @pytest.mark.parametrize(("key", "value"), [("12345", "v"), ("k", "12345")])

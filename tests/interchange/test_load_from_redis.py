@@ -107,6 +107,21 @@ def test_a_ttl_of_more_than_ten_years_is_shortened(client: redis.Redis, port: in
     assert report.notes == ["TTLs of more than 10 years were shortened to 10 years"]
 
 
+def test_a_sample_has_the_size_of_the_strings_unless_it_is_denied(client: redis.Redis, port: int) -> None:
+    def sample(user: str) -> list[tuple[bytes, float]]:
+        with closing(RedisSource(f"redis://{user}127.0.0.1:{port}", Report())) as source:
+            return list(source.sample_sizes())
+
+    assert sample("") == []
+    client.rpush("queue", "a")
+    assert sample("") == []
+    client.delete("queue")
+    client.mset({f"{number:04}": bytes(96) for number in range(3000)})
+    assert sum(size for _, size in sample("")) == pytest.approx(300_000)
+    client.execute_command("ACL", "SETUSER", "app", "on", ">p", "~*", "+@read", "-randomkey")
+    assert sample("app:p@") == []
+
+
 def test_a_read_only_user_copies_its_prefix(client: redis.Redis, port: int) -> None:
     client.mset({"app:1": "a", "app:2": "b", "other": "c"})
     client.execute_command("ACL", "SETUSER", "app", "on", ">p@ss", "~app:*", "+@read")

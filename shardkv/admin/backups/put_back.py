@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import batched
 from pathlib import Path
 
 from shardkv.admin.backups.common import CONTROLLER_TIMEOUT_SECONDS, describe_newer_archive
+from shardkv.admin.data.key_sample import KeySample
+from shardkv.admin.data.pre_split import make_room
 from shardkv.admin.session import Session
 from shardkv.backup.history.last_holders import HeldRange
 from shardkv.backup.history.recovery_window import RecoveryWindows, groups_in
@@ -19,7 +22,7 @@ from shardkv.backup.restoring.incident_advice import (
 )
 from shardkv.backup.restoring.incident_times import Timeline, departed_terms, running_terms
 from shardkv.backup.restoring.loss_points import points_before
-from shardkv.backup.restoring.put_back import PutBackCounts, before_loss, lost_groups, put_back
+from shardkv.backup.restoring.put_back import BATCH_KEYS, PutBackCounts, before_loss, lost_groups, put_back
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point, cluster_of
 from shardkv.backup.retention import catalog
@@ -31,6 +34,7 @@ from shardkv.shardctrler.shard_map import overlap
 from shardkv.wire.util.text import format_time
 
 PUT_BACK_SECONDS = 60.0  # The timeout for putting back one page of keys.
+SAMPLE_READ_KEYS = 64  # A sample favours large values, so few of its keys are read at a time.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +100,9 @@ class PutBackRun:
                 return PutBackCounts()
             if point.time_ms <= self._oldest_ms:  # Otherwise the next points cover the earlier incidents.
                 await self._warn_of_incidents(work, timeline, point, ranges, lost)
+            if not request.dry_run:
+                sample = await _sample_missing(clerk, work.pairs(ranges, *request.key_range))
+                await make_room(session, sample, self._warn)
 
             cluster_ms = await read_cluster_time(session.controller, session.dialer)
             now = asyncio.get_running_loop().time
@@ -179,6 +186,20 @@ class PutBackRun:
             self._warn(_describe_lost_writes(lost_sources, point.time_ms))
         if lost_sources or request.is_before_loss:
             self._warn(await how_to_restore_consistently(timeline, point, request.restore_command))
+
+
+async def _sample_missing(clerk: AsyncShardClerk, pairs: Iterator[tuple[bytes, bytes]]) -> KeySample:
+    """A sample of those pairs that the cluster lacks."""
+    sample = KeySample()
+    for position, (key, value) in enumerate(pairs):
+        sample.add(key, len(key) + len(value))
+        if position % BATCH_KEYS == 0:
+            await asyncio.sleep(0)  # The command must stay interruptible.
+    missing = set[bytes]()
+    for keys in batched(sorted(set(sample.keys)), SAMPLE_READ_KEYS, strict=False):
+        missing.update(key for key, value in (await clerk.multi_get(keys)).items() if value is None)
+    sample.keys = [key for key in sample.keys if key in missing]
+    return sample
 
 
 def _describe_lost_writes(lost: list[int], at_ms: int) -> str:

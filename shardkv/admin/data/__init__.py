@@ -1,4 +1,5 @@
 """Operations on a cluster's data: imports and exports, retained changes and undecided transactions.
 
-It may import `admin/*.py`, `client/`, `interchange/`, `observe/`, `shardctrler/` and `wire/`.
+It may import `admin/*.py`, `admin/shard_map/`, `backup/`, `client/`, `interchange/`, `observe/`, `shardctrler/`
+and `wire/`.
 """

@@ -17,11 +17,13 @@ import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
+from functools import partial
 from io import BufferedRandom, UnsupportedOperation
 from math import inf
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
+from shardkv.admin.data.key_sample import KeySample
 from shardkv.admin.errors import INTERRUPTED, Failed, convert_errors, explain_error, kind_of
 from shardkv.client import (
     BadRequest,
@@ -55,6 +57,8 @@ BATCH_KEYS, BATCH_BYTES = 4096, 2 << 20  # A batch is sent once it has this many
 MAX_BATCHES_IN_FLIGHT = 2
 # An interrupted load waits this long for each batch in flight, so that it can say exactly what was loaded.
 INTERRUPT_WAIT_SECONDS = 0.5
+# A smaller load fits into any disk's reserve, and does not ask the groups for their free space.
+LARGE_LOAD_BYTES = 4 << 20
 # A dump waits this long while others hold all snapshots, which is enough for abandoned ones to expire.
 SNAPSHOT_WAIT_SECONDS = 120.0
 
@@ -79,27 +83,41 @@ class Importer:
         open_clerk: Callable[[], AbstractContextManager[ShardClerk]],
         progress: ProgressFactory,
         notify: Callable[[str], None],
+        make_room: Callable[[KeySample], None],
     ) -> None:
+        """`make_room` runs before the first write of a large load, as in `pre_split.py`."""
         self.report = Report()  # The skipped keys, and the notes that have not been shown yet.
         self._open_clerk = open_clerk
         self._progress = progress
         self._notify = notify
+        self._make_room = make_room
 
     def load_files(self, inputs: Sequence[LoadInput], after: int, needs_unique_keys: bool) -> int:
         """Load all inputs, and count their different keys. The first is skipped up to the line `after`."""
         keys = RowKeys() if needs_unique_keys else None
-        with closing(Spool()) as spool:
-            for source in inputs:
-                self._check(source, HIGHEST_LIMITS, keys, spool)
-            return self._load_checked(inputs, after)
+        sample = KeySample()
 
-    def _load_checked(self, inputs: Sequence[LoadInput], after: int) -> int:
+        def add_to_sample(batch: list[Record], after: int) -> None:
+            for record in batch:
+                if record.line > after:
+                    sample.add(record.key, len(record.key) + len(record.value))
+
+        with closing(Spool()) as spool:
+            for position, source in enumerate(inputs):
+                on_batch = partial(add_to_sample, after=0 if position else after)
+                source.check(HIGHEST_LIMITS, self._checking(source), keys, spool, on_batch)
+            return self._load_checked(inputs, after, sample)
+
+    def _load_checked(self, inputs: Sequence[LoadInput], after: int, sample: KeySample) -> int:
         loaded = DistinctKeys()
         with self._open_clerk() as clerk:
             limits = clerk.limits()
             for source in inputs:
                 if source.exceeds(limits):
-                    self._check(source, limits)  # This fails, and names the first line that is too large.
+                    # This fails, and names the first line that is too large.
+                    source.check(limits, self._checking(source))
+            if sample.total_bytes >= LARGE_LOAD_BYTES:
+                self._make_room(sample)
             for position, source in enumerate(inputs):
                 records = source.records_to_load(limits, self.report)
                 if position == 0:
@@ -134,15 +152,18 @@ class Importer:
         with convert_errors(RedisFailure, Failed):
             redis = RedisSource(url, self.report)
         with closing(redis), self._open_clerk() as clerk:
+            sample = KeySample()
+            with convert_errors(RedisFailure, Failed):
+                for key, size in redis.sample_sizes():
+                    sample.add(under + key, size)
+            if sample.total_bytes >= LARGE_LOAD_BYTES:
+                self._make_room(sample)
             batches = BatchLoader(redis.name, records(clerk.limits()), after=None)
             batches.load(clerk, self._progress("loaded"))
             return batches.keys.count(), redis.database
 
-    def _check(
-        self, source: LoadInput, limits: Limits, keys: RowKeys | None = None, spool: Spool | None = None
-    ) -> None:
-        progress = self._progress("checked", ", and nothing was loaded", source.fraction_read)
-        source.check(limits, progress, keys, spool)
+    def _checking(self, source: LoadInput) -> Progress:
+        return self._progress("checked", ", and nothing was loaded", source.fraction_read)
 
 
 class _Spooled(NamedTuple):
@@ -204,7 +225,12 @@ class LoadInput:
             raise Failed(f"{self.name}, {error}") from None
 
     def check(
-        self, limits: Limits, progress: Progress, keys: RowKeys | None = None, spool: Spool | None = None
+        self,
+        limits: Limits,
+        progress: Progress,
+        keys: RowKeys | None = None,
+        spool: Spool | None = None,
+        on_batch: Callable[[list[Record]], None] = lambda batch: None,
     ) -> None:
         """Validate the whole file. Raises Failed.
 
@@ -222,6 +248,7 @@ class LoadInput:
                     spooled.extents.append(extent)
                 else:
                     spooled = None
+                on_batch(batch)
                 checked += len(batch)
                 count(checked, b"")
         self._spooled = spooled

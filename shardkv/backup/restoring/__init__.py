@@ -9,7 +9,8 @@ cluster. Begin with `restore.py`:
     cut_window.py           finds a complete cut if the archive ends within a transaction or a migration
     slices.py               measures the rebuilt data in small key ranges
     placement.py            assigns those ranges to groups, within the space of their disks
-    layout.py               splits and moves the empty cluster's shards accordingly
+    layout.py               decides whether the empty cluster's shards must change for that
+    assignment.py           splits and moves them
     cluster_writer.py       locks the cluster's shards, writes the data, and reopens them
     restored_accounts.py    computes the users and quotas to restore
     put_back.py             copies only the keys that the cluster lacks

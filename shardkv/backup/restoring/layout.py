@@ -13,11 +13,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import groupby
 from math import inf
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring.assignment import assign_slices, cuts_by_size
 from shardkv.backup.restoring.cluster_writer import (
     ADD_SPACE,
     LAYOUT_RUN_NAME,
@@ -26,17 +26,14 @@ from shardkv.backup.restoring.cluster_writer import (
     list_all_locks,
     locked_cluster,
 )
-from shardkv.backup.restoring.placement import Disks, sizes_by_group
-from shardkv.backup.restoring.slices import Slice, measure_slices
+from shardkv.backup.restoring.placement import Disks, Slice, sizes_by_group
+from shardkv.backup.restoring.slices import measure_slices
 from shardkv.observe.collecting.overview import Overview, fetch_overview
-from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.shard_map import Config, Gid, ShardId
+from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus, reachable
 from shardkv.wire.util.polling import Polls
-from shardkv.wire.util.tasks import run_each
 from shardkv.wire.util.text import format_size
 
 # An empty replica whose database is larger than this still has the files of an interrupted restore.
@@ -93,7 +90,7 @@ async def lay_out(
         warn_if_tight(actual)
         return  # An interrupted restore is repeated in its shards, so clients stay locked out.
     chosen = _choose_owners(disks, slices, mapped)
-    needs_changes = is_half_done or chosen != mapped or bool(_cuts_by_size(config, slices))
+    needs_changes = is_half_done or chosen != mapped or bool(cuts_by_size(config, slices))
     if needs_changes and not is_half_done and fits(mapped) and await _is_prepared(controller, overview):
         chosen, needs_changes = mapped, False
     warn_if_tight(chosen)
@@ -101,7 +98,7 @@ async def lay_out(
         async with locked_cluster(controller, dialer, LAYOUT_RUN_NAME):
             if needs_changes:
                 await before_changes()
-                await _change_map(controller, slices, chosen)
+                await assign_slices(controller, slices, chosen)
             await _wait_for_groups(controller, dialer)
 
 
@@ -194,54 +191,7 @@ async def _is_prepared(controller: ControllerClient, overview: Overview) -> bool
     return False
 
 
-def _cuts_by_size(config: Config, slices: Sequence[Slice]) -> list[bytes]:
-    """The keys that divide each shard that the balancer would split into parts of about half that size."""
-    cuts = []
-    for _, in_shard in groupby(slices, key=lambda each: config.lookup(each.start).id):
-        members = list(in_shard)
-        if sum(each.max_bytes for each in members) < BALANCER_OPTIONS.split_bytes:
-            continue
-        size = 0
-        for each in members:
-            if size >= BALANCER_OPTIONS.split_bytes / 2:
-                cuts.append(each.start)
-                size = 0
-            size += each.max_bytes
-    return cuts
-
-
-# ---- Changing the map
-
-
-async def _change_map(controller: ControllerClient, slices: Sequence[Slice], owners: Sequence[Gid]) -> None:
-    """Give each slice to its owner, in shards of a normal size. Steps that are already done are skipped."""
-    timeout = OPTIONS.query_timeout_seconds
-    owner_changes = [slices[at].start for at in range(1, len(slices)) if owners[at] != owners[at - 1]]
-    config = await _split(controller, await controller.query(None, timeout), owner_changes)
-    targets = {config.lookup(each.start).id: gid for each, gid in zip(slices, owners, strict=True)}
-    for shard, gid in targets.items():
-        if config.by_id[shard].gid != gid:
-            await controller.change(ctl.AdminRequest(move=ctl.MoveShard(shard=shard, gid=gid)), timeout)
-    # These splits follow the moves, so that the number of migrations does not grow with the data.
-    config = await _split(controller, config, _cuts_by_size(config, slices))
-
-    async def unpin(shard: ShardId) -> None:
-        await controller.admin(ctl.AdminRequest(pin=ctl.Pin(shard=shard, pinned=False)), timeout)
-
-    # The controllers take these changes for an operator's, which the balancer would never revise.
-    with_data = sorted({config.lookup(each.start).id for each in slices})
-    await run_each(with_data, unpin, OPTIONS.max_steps_in_flight)
-
-
-async def _split(controller: ControllerClient, config: Config, keys: Sequence[bytes]) -> Config:
-    """Let a shard begin at each of these ascending keys, and return the new map."""
-    for key in reversed(keys):  # The lower part keeps the shard's id, so `config` stays valid for the next key.
-        shard = config.lookup(key)
-        if shard.start != key:
-            # Without `force`, a split would wait for the shard's migration, which waits for the lock.
-            split = ctl.SplitShard(shard=shard.id, key=key, force=True)
-            await controller.change(ctl.AdminRequest(split=split), OPTIONS.query_timeout_seconds)
-    return await controller.query(None, OPTIONS.query_timeout_seconds)
+# ---- Waiting for the map
 
 
 async def _wait_for_groups(controller: ControllerClient, dialer: Dialer) -> None:

@@ -1,7 +1,8 @@
-"""Assigns the slices of a restore to the groups of an empty cluster, within the space of their disks. Pure.
+"""Assigns the slices of a restore or of a load to the groups, within the space of their disks. Pure.
 
-A *disk* is a file system, which replicas of several groups may share. Its *room* is the space above the reserve
-once the cluster holds no data. A replica that has not reported its disk is assumed to have room.
+A *disk* is a file system, which replicas of several groups may share. Its *room* is the space above the
+reserve, for a restore once the cluster holds no data. A replica that has not reported its disk is assumed to
+have room.
 """
 
 from __future__ import annotations
@@ -10,10 +11,9 @@ import heapq
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate
 
-from shardkv.raft.protocol.membership import majority
-from shardkv.raft.replica import ReplicaOptions
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import Statuses, reachable
@@ -22,13 +22,23 @@ from shardkv.wire.util.text import format_size
 STEPS_PER_GROUP = 200  # Data that barely fits is handed out in this many equal steps for each group.
 COMFORTABLE_SHARE = 0.5  # A disk that is filled further has no space for the copy that a repair needs.
 # A replica's Raft log has a second copy of what was written last, up to the size at which it is compacted.
-MAX_LOG_BYTES = ReplicaOptions().compact_bytes
+# That is `ReplicaOptions.compact_bytes`, whose import would need the servers' dependencies.
+MAX_LOG_BYTES = 64 << 20
 # A replica measures its disk only twice a second, so about this much of its log may go into the reserve.
 UNNOTICED_BYTES = 16 << 20
 MAX_LISTED_DISKS = 5  # A refusal or a warning names this many disks.
 ADVICE_MARGIN = 1.1  # Advised sizes allow for the file system's overhead, and for a slightly different layout.
 
 Sizes = Mapping[Gid, float]  # The bytes that each group gets.
+
+
+@dataclass(frozen=True, slots=True)
+class Slice:
+    """The data from `start` up to the next slice. A shard may begin at `start`."""
+
+    start: bytes
+    min_bytes: int  # Its size on a disk once RocksDB has compressed it, or `max_bytes` if that is not measured.
+    max_bytes: int  # Its size before that.
 
 
 def sizes_by_group(owners: Sequence[Gid], sizes: Sequence[int]) -> Counter[Gid]:
@@ -47,7 +57,9 @@ def _with_log(size: float) -> float:
 class Disks:
     """The disks of all groups, by the statuses of their replicas."""
 
-    def __init__(self, groups: Mapping[Gid, Statuses], targets: Collection[Gid]) -> None:
+    def __init__(
+        self, groups: Mapping[Gid, Statuses], targets: Collection[Gid], keeps_data: bool = False
+    ) -> None:
         """Only the groups in `targets` can get further shards. The others have left."""
         self._targets = sorted(targets)
         self._replica_counts = {gid: len(replicas) for gid, replicas in groups.items()}
@@ -61,8 +73,9 @@ class Disks:
                     continue
                 self._copies[gid][volume.id] += 1
                 self._addresses.setdefault(volume.id, address)
-                # What an interrupted restore has written will be deleted, so it counts as free.
-                used[volume.id] += status.state_bytes + status.log_bytes + status.backlog_bytes
+                if not keeps_data:
+                    # What an interrupted restore has written will be deleted, so it counts as free.
+                    used[volume.id] += status.state_bytes + status.log_bytes + status.backlog_bytes
                 free_bytes = min(status.free_bytes + used[volume.id], volume.total_bytes)
                 self._room[volume.id] = max(1, free_bytes - volume.reserve_bytes)  # It is a divisor.
 
@@ -76,7 +89,7 @@ class Disks:
 
         def has_majority(gid: Gid) -> bool:
             full = sum(count for disk, count in self._copies[gid].items() if loads[disk] > self._room[disk])
-            return self._replica_counts[gid] - full >= majority(self._replica_counts[gid])
+            return full < self._replica_counts[gid] / 2
 
         return all(map(has_majority, sizes))
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import closing
-from dataclasses import dataclass
 from functools import cache
 
 from shardkv.backup.restoring.cluster_writer import Pair, PairsIn, chunks_of, table_writer
+from shardkv.backup.restoring.placement import Slice
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import Shard, boundary_between
@@ -21,15 +21,6 @@ from shardkv.shardctrler.shard_map import Shard, boundary_between
 SLICE_FRACTION = 1 / 256
 MIN_SLICE_BYTES = 16 << 10  # Less data than this does not show how well it compresses.
 SLICES_PER_LARGE_SHARD = 16  # A shard that the balancer would split has at least this many slices.
-
-
-@dataclass(frozen=True, slots=True)
-class Slice:
-    """The data from `start` up to the next slice. A shard may begin at `start`."""
-
-    start: bytes
-    min_bytes: int  # Its size on a disk once RocksDB has compressed it, or `max_bytes` if that is not measured.
-    max_bytes: int  # Its size before that.
 
 
 async def measure_slices(

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import click
 
+from shardkv.admin.data.key_sample import KeySample
 from shardkv.admin.data.load_dump import Importer, dump_keys, entries_to_dump, open_inputs, open_output
 from shardkv.admin.errors import Failed, convert_errors
 from shardkv.cli.shared.clerk import open_clerk
@@ -232,7 +233,7 @@ def load(
         raise click.UsageError(f"--format map and --no-header take no --row-key, {COLUMN_OPTIONS}")
     if header_line is not None and (has_no_names or form == "jsonl" or source is not None):
         raise click.UsageError("--header-line is only for CSV files with a header")
-    importer = Importer(partial(open_clerk, timeout, ShardClerk), counting_keys, _notify)
+    importer = Importer(partial(open_clerk, timeout, ShardClerk), counting_keys, _notify, _make_room)
     prefix = key_bytes(under)
     if source is not None:
         if files or after:
@@ -258,6 +259,14 @@ def load(
     with open_inputs(files or ("-",), read, prefix) as inputs:
         loaded = importer.load_files(inputs, after, needs_unique_keys=columns.is_whole_row)
     _report_load(loaded, importer.report, output)
+
+
+def _make_room(sample: KeySample) -> None:
+    # A small load starts sooner without these imports.
+    from shardkv.admin.data.pre_split import make_room
+    from shardkv.cli.shared.session import with_session
+
+    with_session(lambda session: make_room(session, sample, _notify))
 
 
 def _choose_columns(columns: Columns, row_key: str | None, source: str | None) -> Columns:
