@@ -27,6 +27,7 @@ class ClaimLine:
     def __init__(self, loop: asyncio.AbstractEventLoop, client: QueueClient, key: bytes) -> None:
         self._loop, self._client, self._key = loop, client, key
         self._crowded_at = -inf  # The loop's time of the loss after which this worker takes turns.
+        self._lost_again_at = -inf  # That of the last such loss while it was already taking turns.
         self._wanted_jobs = 0  # The sum over the calls that wait for the turn, or are making an attempt.
         self._place: Place | None = None
         self._waiting: asyncio.Task[None] | None = None  # It is done once the turn has come.
@@ -35,16 +36,23 @@ class ClaimLine:
     def has_turn(self) -> bool:
         return self._waiting is not None and self._waiting.done()
 
+    @property
+    def needs_turns(self) -> bool:
+        """Whether an attempt without a turn has failed again, so that a wait is likely to be faster."""
+        return self._loop.time() < self._lost_again_at + SEARCH.crowded_seconds
+
     def record_loss(self, seconds: float, spread: float) -> None:
         """Record, within `turn`, that an attempt has taken `seconds`, and has got no job."""
         if seconds > SEARCH.slow_attempt_seconds and self._wanted_jobs * spread > MAX_TAKE:
+            if self._loop.time() < self._crowded_at + SEARCH.crowded_seconds:
+                self._lost_again_at = self._loop.time()
             self._crowded_at = self._loop.time()
 
     def record_turn(self, seconds: float) -> None:
         """Stop taking turns if an attempt is slow even in a turn, as it is over a distant link."""
         has_settled = self._loop.time() > self._crowded_at + SEARCH.settle_seconds
         if has_settled and seconds > SEARCH.slow_attempt_seconds:
-            self._crowded_at = -inf
+            self._crowded_at = self._lost_again_at = -inf
 
     @asynccontextmanager
     async def turn(self, count: int, deadline: float) -> AsyncIterator[float]:
@@ -52,7 +60,8 @@ class ClaimLine:
 
         It begins by `deadline`, even without a turn.
         """
-        if self._place is None and self._loop.time() < self._crowded_at + SEARCH.crowded_seconds:
+        may_join_until = min(deadline, self._crowded_at + SEARCH.crowded_seconds)
+        if self._place is None and self._loop.time() < may_join_until:
             self._place = Place(self._client, self._key, 0, self._key)
             self._waiting = self._loop.create_task(_wait_for_turn(self._place))
         self._wanted_jobs += count

@@ -159,13 +159,15 @@ class Worker:
     async def _take_free_jobs(self, count: int, wait_deadline: float, timeout: float) -> list[TakenJob]:
         """Claim jobs that are free now. Return none if there are none, or others win for `timeout` seconds.
 
-        In a crowded queue, the call may wait for a turn until `wait_deadline`. Any further wait counts towards
-        `timeout`, and takes at most half of it, which leaves time to compete without a turn.
+        In a crowded queue, the call may wait for a turn until `wait_deadline`, and then tries without one.
+        Once such attempts fail, they would take longer than the line, and halve the rate of all workers. Calls
+        then wait further. That counts towards `timeout`, and takes at most half of it.
         """
         deadline = self.loop.time() + timeout
-        line_deadline = max(self.loop.time() + timeout / 2, wait_deadline)
+        extended_deadline = max(self.loop.time() + timeout / 2, wait_deadline)
         while True:
             self._check_open()
+            line_deadline = extended_deadline if self._line.needs_turns else wait_deadline
             async with self._line.turn(count, line_deadline) as waited:
                 counted_wait = min(waited, max(self.loop.time() - wait_deadline, 0.0))
                 deadline += waited - counted_wait

@@ -76,11 +76,12 @@ def line_of(queue):
     return worker_of(queue)._line
 
 
-async def crowded_queue(world):
+async def crowded_queue(world, losses=1):
     """Return a worker that takes turns."""
     queue = world.clerk().queue("q")
     async with line_of(queue).turn(MAX_TAKE, inf):
-        line_of(queue).record_loss(SLOW, spread=2)
+        for _ in range(losses):
+            line_of(queue).record_loss(SLOW, spread=2)
     return queue
 
 
@@ -120,17 +121,20 @@ def test_only_a_slow_loss_beyond_the_widest_scan_makes_a_worker_take_turns(secon
         async with line.turn(1, inf), line.turn(count - 1, inf):
             line.record_loss(seconds, spread=MAX_TAKE / 100)
         await hold_turn(world)
-        assert (await seconds_to_take(queue, wait=0, timeout=1) > AT_ONCE) == takes_turns
+        assert (await seconds_to_take(queue, wait=1, timeout=1) > AT_ONCE) == takes_turns
 
     scenario()
 
 
-@pytest.mark.parametrize(("wait", "expected"), [(0, 0.5), (2, 2), (None, SEARCH.crowded_seconds)])
-def test_a_call_whose_turn_does_not_come_takes_a_job_without_it(wait, expected):
+@pytest.mark.parametrize(
+    ("wait", "losses", "expected"),
+    [(0, 1, 0), (0.2, 1, 0.2), (0, 2, 0.5), (2, 2, 2), (None, 1, SEARCH.crowded_seconds)],
+)
+def test_a_call_whose_turn_does_not_come_takes_a_job_without_it(wait, losses, expected):
     @in_small_world
     async def scenario(world):
         await hold_turn(world)
-        queue = await crowded_queue(world)
+        queue = await crowded_queue(world, losses)
         assert expected <= await seconds_to_take(queue, wait=wait, timeout=1) < expected + AT_ONCE
         assert not line_of(queue)._client.places
 
@@ -146,7 +150,7 @@ def test_a_call_whose_turn_does_not_come_competes_for_the_rest_of_its_timeout(wa
     @in_small_world
     async def scenario(world):
         await hold_turn(world)
-        queue, rival = await crowded_queue(world), world.clerk().queue("q")
+        queue, rival = await crowded_queue(world, losses=2), world.clerk().queue("q")
         loser = worker_of(queue)
         read, lost_jobs = loser._read, []
 
@@ -170,7 +174,7 @@ def test_a_call_whose_turn_does_not_come_competes_for_the_rest_of_its_timeout(wa
 def test_the_wait_for_a_turn_counts_towards_the_timeout_if_the_group_is_silent(timeout):
     @in_small_world
     async def scenario(world):
-        queue = await crowded_queue(world)
+        queue = await crowded_queue(world, losses=2)
         await queue.size()
         world.of(1)[0].host.pause()
         began = world_time()
@@ -219,7 +223,7 @@ def test_a_worker_stops_taking_turns_if_the_four_round_trips_of_a_late_turn_are_
         await queue.finish(*await queue.take())
         world.network.distance = lambda source, target: 0.0
         await hold_turn(world)
-        assert (await seconds_to_take(queue, wait=0, timeout=1) > AT_ONCE) == takes_turns
+        assert (await seconds_to_take(queue, wait=1, timeout=1) > AT_ONCE) == takes_turns
 
     scenario()
 
