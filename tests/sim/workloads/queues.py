@@ -131,7 +131,11 @@ class Queueing:
         atomic = clerk.atomic().add("a/orders")
         if self.rng.random() < 0.3:
             atomic.expect("a/absent", "")
-        await queue.put(name, delay=delay, within=atomic)
+        adding = queue.put(name, delay=delay, within=atomic)
+        if delay:
+            await adding
+        else:
+            adding.close()  # The call has added the job, even if the program forgets to await it.
         return await atomic.commit()
 
     # ---- Workers
