@@ -6,8 +6,8 @@
    that no prepared transaction is about to change them (`shardkv/server/reads/read_fences.py`).
 
 If all confirm, the keys had the values that were read at every moment between the last opening and the first
-close. Safety rests on that alone. To make it likely, a leader *holds* back the keys' writes in between, within
-a budget. A reader that has failed waits until all of its groups have a budget again, and tries once more
+close. Safety rests on that alone. A reader that has failed tries again, and each leader then *holds* back the
+keys' writes in between. Holds have a budget, so the reader first waits until all of its groups can give one
 (`shardkv/server/contention/fence_holds.py`).
 
 Only leaders serve read fences, and only for shards that stay in place. If a fence cannot be opened, its reader
@@ -47,7 +47,7 @@ from shardkv.wire.kv.versions import conditions_of
 
 # The priority of each attempt. After the last, the reader gives up on read fences.
 RETRY_PRIORITIES = (Priority.RETRY,) * 2 + (Priority.URGENT,) * 10  # For a reader that has had a conflict.
-PRIORITIES = (Priority.FIRST, *RETRY_PRIORITIES)
+PRIORITIES = (Priority.NONE, *RETRY_PRIORITIES)
 # A hold lasts this long, plus twice the RTT or the time of the last attempt. That is the delay by a dead clerk.
 MIN_HOLD_SECONDS = 0.1
 HOLD_SECONDS_PER_KEY = 0.0001
@@ -198,6 +198,8 @@ class ReadFence:
 
         `needs_hold` skips the attempts that get no hold, for a reader whose reads are costly to repeat.
         """
+        if needs_hold and not self._attempts and self._priorities[0] is Priority.NONE:
+            self._attempts = 1
         self.read_set = read_set
         keys, spans, with_deadlines = read_set
         request = FenceRequest(action, b"", sorted(set(keys)), spans, with_deadlines)

@@ -52,9 +52,8 @@ class Priority(IntEnum):
     """The claim of an opening to a hold, which grows with the failed attempts of its reader."""
 
     NONE = 0
-    FIRST = 1
-    RETRY = 2
-    URGENT = 3
+    RETRY = 1
+    URGENT = 2
 
 
 class Outcome(IntEnum):

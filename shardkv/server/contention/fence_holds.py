@@ -2,14 +2,15 @@
 likely that the keys do not change before a fence is closed. Safety needs none of this.
 
 A held write does not wait here. It is rejected with `LOCKED` and retried by its clerk, so that it delays no
-other write of its frame or its connection.
+other write of its frame or its connection. That retry passes all younger holds, because a distant clerk may
+never arrive between two.
 
 Writers go first: a token bucket limits the time for which holds delay any write. Holds that delay nothing are
 free, and overlapping ones are charged once. Without tokens, a fence gets no hold, and its reader learns when
 there will be some. So waiting readers return together, and share one *round*. Who gets a hold depends on the
 opening's `Priority`:
 
-    FIRST   if writers have hardly been delayed of late. Otherwise it would spend the tokens of waiting readers.
+    NONE    never. A first attempt is optimistic, so readers of quiet keys never delay a write.
     RETRY   if the next round is due, which begins it, or if no hold has ended since it began.
     URGENT  also with a small debt, because the rounds of a reader's groups need not coincide.
 """
@@ -17,9 +18,11 @@ opening's `Priority`:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from functools import partial
+from itertools import starmap
+from math import inf
 
 from shardkv.server.contention.reservations import footprint
 from shardkv.state.txn.lock_table import LockTable
@@ -30,6 +33,7 @@ from shardkv.wire.kv.read_fences import MAX_HOLD_SECONDS, FenceRequest, Priority
 from shardkv.wire.kv.transactions import KINDS_WITH_BODY, Span
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.util.limits import TokenBucket
+from shardkv.wire.util.tasks import cancel
 
 # A fence may be waiting for the first, and the other two change no value.
 NEVER_HELD = frozenset((SETTLE, ABANDON, RENEW))
@@ -45,7 +49,7 @@ class HoldOptions:
     share: float = 0.25
     # A delay is charged this much beyond its duration, because that is a clerk's shortest backoff.
     retry_seconds: float = 0.002
-    # An idle group saves up this much time. A first attempt needs half of it.
+    # An idle group saves up this much time.
     burst_seconds: float = 0.01
     # With more debt than this, not even an urgent opening gets a hold.
     max_debt_seconds: float = 0.05
@@ -57,6 +61,11 @@ class HoldOptions:
     # Beyond these limits, further fences get no hold. The second is for their requests together.
     max_holds: int = 1024
     max_bytes: int = 8 << 20
+    # A retried write passes an urgent hold only after this long. Otherwise retries could starve a reader.
+    urgent_seconds: float = 0.15
+    # A rejected write is remembered for at least this long, unless there are too many.
+    memory_seconds: float = 3.0
+    max_rejected: int = 8192
 
 
 OPTIONS = HoldOptions()
@@ -67,16 +76,20 @@ class _Hold:
     request: FenceRequest
     ranges: KeyRanges
     size: int
+    began_at: float
     timer: asyncio.TimerHandle
     position: bytes = b""  # The opening sets it once the earlier writes have ended.
 
 
 class FenceHolds:
-    """The holds at one leader. While some are `standing`, the write path must ask for a frame's held writes."""
+    """A leader's holds. While any is `standing` or a write is `rejected`, frames must pass `held_writes`."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.standing: dict[bytes, _Hold] = {}  # By the fence's id.
+        # When each held write that has not come back was first rejected, by its session and key.
+        self.rejected: dict[tuple[bytes, bytes], float] = {}
+        self._forgetting: asyncio.TimerHandle | None = None
         self._locks = LockTable()  # The keys and ranges of all holds.
         self._bytes = 0
         self._delaying: set[bytes] = set()  # The ids of the standing holds that have rejected a write.
@@ -100,7 +113,7 @@ class FenceHolds:
             return False
         seconds = min(request.hold_ms / 1000, MAX_HOLD_SECONDS)
         timer = self._loop.call_later(seconds, partial(self._expire, request.id, CONNECTION.get(), seconds))
-        self.standing[request.id] = _Hold(request, ranges, size, timer)
+        self.standing[request.id] = _Hold(request, ranges, size, self._loop.time(), timer)
         self._locks.add((), request.keys, request.spans)
         self._bytes += size
         return True
@@ -110,8 +123,6 @@ class FenceHolds:
         is_too_late = self._delaying and self._loop.time() > self._delay_began_at + OPTIONS.join_seconds
         if priority is Priority.NONE or is_too_late or balance < -OPTIONS.max_debt_seconds:
             return False
-        if priority is Priority.FIRST:
-            return balance >= OPTIONS.burst_seconds / 2
         is_due = balance >= 0 if self._next_round_at is None else self._loop.time() >= self._next_round_at
         if is_due:
             self._is_round_open, self._next_round_at = True, None
@@ -134,6 +145,7 @@ class FenceHolds:
         return max((self._next_round_at or now) - now, self._probation_seconds())
 
     def stop(self) -> None:
+        cancel(self._forgetting)
         for id in list(self.standing):
             self._release(id)
 
@@ -174,27 +186,63 @@ class FenceHolds:
     def held_writes(self, frame: bytes) -> set[Write]:
         """The operations of a well-formed write frame that must be retried later. This charges their delay."""
         held: set[Write] = set()
-        spans: list[Span] = []
-        for write in self._candidates(frame):
-            if conflicts := self._conflicts(*write):
-                held.add(write)
-                spans += conflicts
+        delayed: list[Span] = []  # Where those would write.
+        overtaken: list[Span] = []  # Where earlier writes pass younger holds.
+        passes_before = self._passing_time()
+        for section in frames.unpack_sections(frame):
+            rejected_at = {
+                key: self.rejected.pop((section.session, key))
+                for key in section.keys
+                if (section.session, key) in self.rejected
+            }
+            for write in self._candidates(section):
+                spans, key = self._conflicts(*write), write[1]
+                if spans and rejected_at.get(key, inf) < passes_before:
+                    overtaken += spans
+                elif spans:
+                    held.add(write)
+                    delayed += spans
+                    self._remember(section.session, key, rejected_at.get(key, self._loop.time()))
         if held:
             self._charge()
             if not self._delaying:
                 self._delay_began_at = self._charged_until
                 self._budget.take(OPTIONS.retry_seconds, self._charged_until)
-            for id in self.standing.keys() - self._delaying:
-                if any(self.standing[id].ranges.overlaps(*span) for span in spans):
-                    self._delaying.add(id)
+            self._delaying.update(self._holds_at(delayed))
+        for id in self._holds_at(overtaken):
+            self._release(id)  # Its close must not confirm that it has stood.
         return held
 
-    def _candidates(self, frame: bytes) -> Iterator[Write]:
-        """The operations of a frame, except for sections whose column of keys shows that none is held."""
-        for section in frames.unpack_sections(frame):
-            has_other_keys = DELETE_RANGE in section.kinds or not set(section.kinds).isdisjoint(KINDS_WITH_BODY)
-            if has_other_keys or not self._locks.allows_write(section.keys):
-                yield from zip(section.kinds, section.keys, section.values, strict=True)
+    def _passing_time(self) -> float:
+        """The writes that were first rejected before this time pass all standing holds."""
+        oldest_at = min((hold.began_at for hold in self.standing.values()), default=inf)
+        if any(hold.request.priority is Priority.URGENT for hold in self.standing.values()):
+            return min(oldest_at, self._loop.time() - OPTIONS.urgent_seconds)
+        return oldest_at
+
+    def _remember(self, session: bytes, key: bytes, rejected_at: float) -> None:
+        if len(self.rejected) < OPTIONS.max_rejected:
+            self.rejected[session, key] = rejected_at
+        if self._forgetting is None:
+            self._forgetting = self._loop.call_later(OPTIONS.memory_seconds, self._forget)
+
+    def _forget(self) -> None:
+        """Drop the rejected writes that have not come back."""
+        oldest_at = self._loop.time() - OPTIONS.memory_seconds
+        self.rejected = {write: at for write, at in self.rejected.items() if at > oldest_at}
+        self._forgetting = (
+            self._loop.call_later(OPTIONS.memory_seconds, self._forget) if self.rejected else None
+        )
+
+    def _holds_at(self, spans: list[Span]) -> list[bytes]:
+        return [id for id, hold in self.standing.items() if any(starmap(hold.ranges.overlaps, spans))]
+
+    def _candidates(self, section: frames.Section) -> Iterable[Write]:
+        """The operations of a section, unless its column of keys shows that none is held."""
+        has_other_keys = DELETE_RANGE in section.kinds or not set(section.kinds).isdisjoint(KINDS_WITH_BODY)
+        if self.standing and (has_other_keys or not self._locks.allows_write(section.keys)):
+            return zip(section.kinds, section.keys, section.values, strict=True)
+        return ()
 
     def _conflicts(self, kind: int, key: bytes, value: bytes) -> list[Span]:
         """The ranges in which an operation would write held keys."""

@@ -232,7 +232,8 @@ class WritePath(Service):
         if self.turns.guarded:
             await self.turns.wait_for_guards(frame)
         self._gate.check()
-        held = self.fence_holds.held_writes(frame) if self.fence_holds.standing else None
+        holds = self.fence_holds
+        held = holds.held_writes(frame) if holds.standing or holds.rejected else None
         if not held or not self._replica.is_leader:
             return await self._append(frame, header)
         admission = Admission(frame, header, self._limits, has_space=True, held=held)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.client.txn.read_fences import PRIORITIES, ReadFence, ReadSet
+from shardkv.client.txn.read_fences import RETRY_PRIORITIES, ReadFence, ReadSet
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.read_fences import METHOD, Action
 from tests.gateway.grpc_world import HERE, THERE
@@ -26,7 +26,7 @@ async def ready_clerk(world, timeout=10):
     return clerk
 
 
-async def open_fence(clerk, read_set=BOTH, priorities=PRIORITIES, seconds=0.0):
+async def open_fence(clerk, read_set=BOTH, priorities=RETRY_PRIORITIES, seconds=0.0):
     fence = ReadFence(clerk._core.read_fences, priorities)
     fence.attempt_seconds = seconds
     assert await fence.open(read_set, now() + 10, action=Action.READ)

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client.txn.read_fences import RETRY_PRIORITIES, ReadFence, ReadSet
+from shardkv.client.txn.read_fences import PRIORITIES, RETRY_PRIORITIES, ReadFence, ReadSet
 from shardkv.server.contention import fence_holds
 from shardkv.wire.kv.frames import SETTLE, MalformedFrame, unpack_sections
 from shardkv.wire.kv.read_fences import Action, FenceReply, FenceRequest, Outcome, Priority
@@ -186,6 +186,28 @@ async def test_readers_give_way_to_a_transaction_whose_parts_arrive_far_apart(wo
     while not commit.done():
         assert len(set((await reader.read_atomic(BOTH.keys)).values())) == 1
     assert await commit < 1
+
+
+@with_two_groups
+async def test_a_distant_writers_retry_passes_younger_holds_and_ends_them(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    world.network.distance = lambda *link: 0.1 if world.host_of(writer).name in link else 0.0
+    for priority in Priority.RETRY, Priority.URGENT:
+        first = await open_fence(reader, seconds=0.1)
+        write = asyncio.create_task(timed(writer.put(HERE, "1")))
+        await asyncio.sleep(0.11)
+        assert await first.close(now() + 1)
+        await asyncio.sleep(0.1)
+        second = await open_fence(reader, priorities=(priority,), seconds=0.4)
+        assert second.is_held and 0.4 < await write < 0.45
+        assert not await second.close(now() + 1, Action.CLOSE_HOLD)
+
+
+@with_two_groups
+async def test_readers_of_quiet_keys_delay_no_write(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    fence = await open_fence(reader, priorities=PRIORITIES)
+    assert await timed(writer.put(HERE, "1")) < 0.01 and not await fence.close(now() + 1)
 
 
 @with_two_groups
