@@ -358,20 +358,26 @@ class ClerkCore:
         """Fail a commit that waits for a lock or behind a stuck write, if no attempt of it can be applied.
 
         A write is stuck if its caller has given up, or if its two-phase commit has run for `stuck_seconds`.
-        A commit whose line advances keeps its place.
+        A commit whose line advances keeps its place, unless it `is_cut_off`.
         """
         if commit.waiter is None or commit.sent:
             return
+        is_cut_off = self.is_cut_off(commit)
         if commit.waiter is DETACHED:
-            if commit.cause is WaitCause.LOCKED_KEY:
+            if is_cut_off or commit.cause is WaitCause.LOCKED_KEY:
                 self._coordinator.withdraw(commit, make_error)
             return
         first = commit.unfinished_predecessor() or commit
         is_stuck = first.waiter is DETACHED
         if isinstance(first, TransactionOperation) and first.two_phase is not None:
             is_stuck = self.loop.time() - first.two_phase.began_at >= stuck_seconds
-        if is_stuck or first.cause is WaitCause.LOCKED_KEY or commit in self.orphans.held:
+        if is_stuck or is_cut_off or first.cause is WaitCause.LOCKED_KEY or commit in self.orphans.held:
             self.operations.fail(commit, make_error())
+
+    def is_cut_off(self, commit: TransactionOperation) -> bool:
+        """Whether a commit needs both a group that is unreachable and one that is not."""
+        unreachable = self.clocks.unreachable
+        return bool(unreachable) and len({self.locate(key)[1] in unreachable for key in commit.body.keys}) > 1
 
     def finish_transaction(self, transaction: Operation) -> None:
         """Finish a transaction whose outcome is known and reported, and send the later writes to its keys."""

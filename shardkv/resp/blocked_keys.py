@@ -1,9 +1,9 @@
 """Finds the keys that cannot be written at present, so that only their own commands wait for them.
 
-A transaction that waits for a failed group keeps its keys locked, even those that it has only read. A commit
-that needs such a key would hold up every later write of the clerk to its *other* keys. So the proxy withdraws
-that commit, and *probes* its keys one by one, with writes that can never be applied. A probe ends as soon as
-its key could be written.
+A key's group may have failed. A transaction that waits for such a group also keeps its keys locked, even those
+that it has only read. A commit that needs such a key would hold up every later write of the clerk to its
+*other* keys. So the proxy withdraws that commit, and *probes* its keys one by one, with writes that can never
+be applied. A probe ends as soon as its key could be written.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from shardkv.wire.kv.transactions import Body
 
 
 class KeysBlocked(DeadlineExceeded, kind="KeysBlocked"):
-    """A commit was not applied, because one of its keys stays locked, or has an unfinished write."""
+    """A commit was not applied, because one of its keys is unreachable, locked, or has an unfinished write."""
 
     def __init__(self, keys: Collection[bytes]) -> None:
         super().__init__("another transaction holds one of its keys, and may be waiting for a failed group")

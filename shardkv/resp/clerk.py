@@ -37,6 +37,7 @@ from shardkv.client.errors import (
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.snapshots.calls import NO_SNAPSHOT
 from shardkv.client.snapshots.handle import ranges_of_keys
+from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked
@@ -64,10 +65,14 @@ from shardkv.wire.kv.entries import FOR_WATCH, WireEntry, split_position, unpack
 from shardkv.wire.kv.frames import DELETE, GET, PUT, TTL, Status
 from shardkv.wire.kv.separate_writes import ALONE, strip_marks
 from shardkv.wire.kv.transactions import (
+    COUNTED_DELETE,
+    MAX_DELETES,
     MAX_KEYS,
+    MAX_PART_DELETES,
     MAX_PART_KEYS,
     Body,
     fingerprint,
+    unpack_absent_keys,
     unpack_write_results,
     without_ttl,
 )
@@ -185,14 +190,15 @@ class ProxyClerk(LoginClerk):
     def groups_of(self, keys: Iterable[bytes]) -> Groups:
         return frozenset([self.locate(key)[1] for key in keys])
 
+    def ailing_groups(self) -> set[int]:
+        """The groups that are known to be down or full. A commit of independent commands must not span one."""
+        core = self._internals.clerk_core
+        return core.clocks.unreachable | core.dispatcher.full_groups
+
     # ---- Transactions
 
     async def atomically(self, works: Sequence[TransactionalWork], expected: Expected) -> list[Reply] | None:
-        """Execute the works as one transaction. Returns None, and does nothing, if an expectation fails.
-
-        As an exception, unconditional deletes of one key each are split into several transactions if they
-        exceed the limits of one. That is how django-redis deletes the keys of a pattern.
-        """
+        """Execute the works as one transaction. Returns None, and does nothing, if an expectation fails."""
         if self.blocked_keys.probes and len(written := footprint_of(works).written) > 1:
             await self._wait_for_keys(written & self.blocked_keys.probes.keys())
         return await self._retry_while_blocked(partial(self._try_atomically, works, expected))
@@ -204,8 +210,8 @@ class ProxyClerk(LoginClerk):
         writes_by_work = [] if has_updates else [blind_writes(work) for work in works]
         writes = [step for part in writes_by_work for step in part or ()]
         if writes and None not in writes_by_work:
-            if not expected and all(type(work) is tuple and work[0] == DELETE for work in works):
-                return join_replies(works, await self._delete_in_pieces(writes, may_split_by_group=False))
+            if not expected and all(step[0] == DELETE for step in writes):
+                return join_replies(works, await self._delete_all_or_none(writes, len(works)))
             with suppress(InSeveralGroups):
                 replies = await self.commit_blind(writes, expected)
                 return None if replies is None else join_replies(works, replies)
@@ -418,7 +424,10 @@ class ProxyClerk(LoginClerk):
             operation = make_operation(deadline, waiter)
             # With more keys, the probes would cost too much.
             if isinstance(operation, TransactionOperation) and 1 < len(operation.written) <= MAX_SHARED_KEYS:
-                timer = core.loop.call_later(short_wait, withdraw, operation)
+                is_cut_off = core.is_cut_off(operation)
+                timer = core.loop.call_later(
+                    WITHDRAWAL_RETRY_SECONDS if is_cut_off else short_wait, withdraw, operation
+                )
             return operation
 
         try:
@@ -435,10 +444,50 @@ class ProxyClerk(LoginClerk):
 
     async def _wait_for_keys(self, keys: Collection[bytes]) -> None:
         """Wait until these keys can be written. Raises DeadlineExceeded."""
-        if await self.blocked_keys.find(keys, self.time_left()):
-            raise DeadlineExceeded(str(KeysBlocked(keys)))
+        if blocked := await self.blocked_keys.find(keys, self.time_left()):
+            down = self.groups_of(blocked) & self._internals.clerk_core.clocks.unreachable
+            raise DeadlineExceeded(f"group {min(down)} does not answer" if down else str(KeysBlocked(keys)))
 
     # ---- Deletes
+
+    async def _delete_all_or_none(self, deletes: Sequence[Step], command_count: int) -> list[Reply]:
+        """Delete the keys of a MULTI in one transaction. django-redis puts all keys of a pattern into one."""
+        if len(deletes) > MAX_READS_IN_FLIGHT:
+            self._lift_deadline()
+        if len(deletes) <= MAX_PART_DELETES:
+            with suppress(ReadTooLarge, TransactionTooLarge):
+                return await self._delete_atomically(deletes)
+        try:
+            return await self._delete_without_reading(deletes)
+        except (BadRequest, PermissionDenied) as error:
+            # A group below `Feature.COUNTED_DELETES` rejects them as it does separate writes. The transaction
+            # then runs as it did in 0.18. Delete in 0.20.
+            keys = [step[1] for step in deletes]
+            if isinstance(error, PermissionDenied) and await self.find_unreadable(keys, self.time_left()):
+                raise
+            if command_count < len(deletes):
+                return await self._delete_atomically(deletes)
+            return await self._delete_in_pieces(deletes, may_split_by_group=False)
+
+    async def _delete_without_reading(self, deletes: Sequence[Step]) -> list[Reply]:
+        """Commit counted deletes, which have no conflicts, and whose votes say which keys were absent."""
+        keys = dict.fromkeys([check_key(step[1], self._internals.limits) for step in deletes])
+        body = Body(writes=tuple([(COUNTED_DELETE, key, b"") for key in keys]))
+        max_bytes = MAX_SIZE_IN_VALUES * self._internals.limits.value_bytes
+        if len(keys) > MAX_DELETES or body.size > max_bytes:
+            raise TransactionTooLarge(
+                f"the transaction deletes {len(keys)} keys with {body.size} bytes, but the limits are "
+                f"{MAX_DELETES} and {max_bytes} bytes. Delete a narrower pattern, or if that need not be atomic"
+            )
+        await self.check_unread_groups(keys, ())
+        _, votes = await self._internals.transact(body, self.time_left())
+        if not votes:  # Only the first reply to a prepare has them.
+            raise OutcomeUnknown("the keys were deleted, but the reply that counts them was lost")
+        absent, replies = unpack_absent_keys(votes), list[Reply]()
+        for step in deletes:
+            replies.append(reply_of_write(step, step[1] not in absent))
+            absent.add(step[1])
+        return replies
 
     async def _delete_in_pieces(self, deletes: Sequence[Step], may_split_by_group: bool) -> list[Reply]:
         """Delete the keys in as few transactions as the limits allow, each of which counts its keys exactly.

@@ -4,6 +4,10 @@
 before it writes. A *mixed batch* reads all its keys at once, executes the commands on a write buffer, and
 commits them together. They take effect at one instant and in their order, and each has its own reply or error.
 
+A group that only reading commands need takes no part in the commit, or its failure would fail the writes and
+leave their keys locked. The commit is then gated (`client/core/commit/gates.py`): while its own keys are
+locked, those of such groups are read again at one instant, which becomes the instant of the whole batch.
+
 It is only an optimization. If it has a conflict, is rejected, or cannot read its keys promptly, it does
 nothing, and its commands run as if it had never been tried. Only an unknown outcome reaches the client.
 """
@@ -13,8 +17,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
+from shardkv.client.core.commit.gates import GATE_SUFFIX
+from shardkv.client.entries import Entry
 from shardkv.client.errors import OutcomeUnknown, ShardKVError
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.keyspace import RangeWork
@@ -26,8 +32,16 @@ from shardkv.resp.pipeline import MAX_READ_BYTES, Outcome
 from shardkv.resp.read_window import ReadWindow
 from shardkv.resp.replies import OK, PONG, QUEUED, CommandError
 from shardkv.resp.session import AFTER_MULTI, SESSION_COMMANDS, Session
-from shardkv.resp.transaction import OWN_ERRORS, BufferedExecutor, Footprint, ProxyTransaction, footprint_of
-from shardkv.resp.work import TransactionalWork
+from shardkv.resp.transaction import (
+    OWN_ERRORS,
+    BufferedExecutor,
+    Footprint,
+    Gate,
+    ProxyTransaction,
+    footprint_of,
+    merge_reads,
+)
+from shardkv.resp.work import MultiKeyWork, TransactionalWork, get
 
 # A batch needs about three round trips, and can have conflicts, which plain reads and writes cannot. So it must
 # have at least this many units, and over `MIN_GAIN` times as many as the next plain round trip would take.
@@ -42,6 +56,10 @@ MIN_UNITS_FOR_TURN, ATTEMPTS_WITH_TURNS = 64, 4
 PAUSE_COMMANDS = 256
 # That also follows a batch that has read this much per unit. Plain commands such as DEL read no values.
 LARGE_READ_BYTES = 64 << 10
+# Two batches may each wait for keys that the other has locked. So the second read may take only this long, plus
+# a multiple of the time that the first has taken.
+SECOND_READ_SECONDS, SECOND_READ_FACTOR = 0.05, 4
+MAX_SECOND_READS = 3  # Whoever waits for the locked keys may abort each attempt of the commit.
 ECHOES = frozenset((b"PING", b"ECHO"))  # Unlike other commands of the session, these do not end a batch.
 NOT_VALIDATED = "UNAVAILABLE nothing was done: the outcome of other commands in this pipeline is unknown"
 
@@ -72,8 +90,15 @@ class MixedBatches:
         spans = list(_spans(islice(commands, max_commands)))
         min_units = max(MIN_UNITS, MIN_GAIN * plain_count + 1)
         units, keys, overwritten = list[Unit](), set[bytes](), set[bytes]()
+        ailing = clerk.ailing_groups()
         for span in spans if len(spans) >= min_units else ():
             if (unit := self._unit_of(span)) is None:
+                break
+            if (
+                ailing
+                and unit.footprint.written
+                and not ailing.isdisjoint(clerk.groups_of(unit.footprint.keys))
+            ):
                 break
             keys |= unit.footprint.keys
             if len(keys) > MAX_KEYS:
@@ -122,12 +147,10 @@ class MixedBatches:
                 for unit in units[window]:  # Hot path: runs per command.
                     if executor.fullness >= 1:
                         return
-                    try:
-                        outcomes.extend(await executor.do_or_undo([unit.work]))
-                    except OWN_ERRORS as error:
-                        outcomes.append(error)
+                    outcomes.append(await _outcome_of(unit, executor))
 
             outcomes.clear()
+            began_at = loop.time()
             tx.commit_deadline = commit_deadline
             if not may_take_turns:
                 tx.take_no_turns()
@@ -138,6 +161,12 @@ class MixedBatches:
             has_writes = executor.has_writes
             await clerk.check_unread_groups(executor.written_keys(), executor.read_keys())
             executor.flush()
+            if has_writes:
+                read_seconds = SECOND_READ_SECONDS + SECOND_READ_FACTOR * (loop.time() - began_at)
+                reads = OutsideReads(
+                    clerk, units[: len(outcomes)], executor, outcomes, min(seconds, read_seconds)
+                )
+                tx.gate = reads.gate()
 
         command_count = sum(len(unit.commands) for unit in units)
         clerk.batched_commands += command_count
@@ -154,6 +183,75 @@ class MixedBatches:
         finally:
             clerk.batched_commands -= command_count
         return outcomes, None
+
+
+class OutsideReads:
+    """The reads of a batch in the groups that none of its writing units needs."""
+
+    def __init__(
+        self,
+        clerk: ProxyClerk,
+        units: list[Unit],
+        executor: BufferedExecutor,
+        outcomes: list[Outcome],
+        timeout: float,
+    ) -> None:
+        """`executor` has executed the units, with these `outcomes`. A second read updates that list."""
+        self._clerk, self._units, self._executor, self._outcomes = clerk, units, executor, outcomes
+        self._timeout, self._deadline, self._count = timeout, Deadline.current.get(), 0
+        inside = {key for unit in units if unit.footprint.written for key in unit.footprint.keys}
+        self._groups = clerk.groups_of(inside)
+        self._keys = {
+            key: None
+            for key in executor.read_keys()
+            if key not in inside and clerk.locate(key)[1] not in self._groups
+        }
+
+    def gate(self) -> Gate | None:
+        """The gate of the commit, if it needs one."""
+        if not self._keys:
+            return None
+        keys = [key + GATE_SUFFIX for key in self._executor.written_keys()]
+        key = next((key for key in keys if self._clerk.locate(key)[1] in self._groups), keys[0])
+        return Gate(key, self._keys, self._update_outcomes)
+
+    async def _update_outcomes(self) -> bool:
+        """Give each unit the outcome of this instant. The writes do not depend on these keys."""
+        self._count += 1
+        if self._count > MAX_SECOND_READS:
+            return False
+        Deadline.current.set(Deadline(asyncio.get_running_loop().time() + self._timeout))
+        try:
+            replay = self._executor.restarted(*await self._read_again())
+            if replay is not None:
+                self._executor = replay
+                self._outcomes[:] = [await _outcome_of(unit, replay) for unit in self._units]
+                self._deadline.reserve_replies(replay.reply_bytes)
+        except CommandError, ShardKVError:
+            return False
+        return True
+
+    async def _read_again(self) -> tuple[dict[bytes, bytes | None], dict[bytes, Entry | None]]:
+        """The values of one instant, and also the entries if a unit needs a TTL."""
+        needs_ttl = merge_reads(unit.footprint for unit in self._units)
+        if not any(map(needs_ttl.get, self._keys)):
+            values = await self._clerk.do(MultiKeyWork([get(key) for key in self._keys], list))
+            return dict(zip(self._keys, cast(list[bytes | None], values), strict=True)), {}
+
+        async def read_entries(tx: ProxyTransaction, _: BufferedExecutor) -> dict[bytes, Entry | None]:
+            tx.take_no_turns()  # The commit itself may have the turn at these keys.
+            return await tx.get_entries(self._keys)
+
+        entries = await self._clerk.run_attempts(read_entries, ())
+        return {key: None if entry is None else entry.value for key, entry in entries.items()}, entries
+
+
+async def _outcome_of(unit: Unit, executor: BufferedExecutor) -> Outcome:
+    try:
+        (reply,) = await executor.do_or_undo([unit.work])
+    except OWN_ERRORS as error:
+        return error
+    return reply
 
 
 def _spans(commands: Iterable[Command]) -> Iterator[list[Command]]:

@@ -2,9 +2,9 @@
 
 A connection has one batch in flight, and a batch is a run of consecutive single-key reads or writes.
 
-- Writes are committed as one transaction. Across groups, only a run of SETs is batched, because a two-phase
-  commit does not return the results of its writes. If the transaction is rejected, for example because an INCR
-  finds no number, nothing was done and each write runs alone.
+- Writes share one commit, as separate writes. Across groups, only a run of SETs is batched, because a two-phase
+  commit does not return the results of its writes, and only if no group is known to be down or full. If the
+  commit is known to have failed, for example because an INCR finds no number, each write runs alone.
 - Reads are sent together. The leading results that one server evaluated in order are accepted. The others are
   accepted too if a second pass proves that all values were current at one instant. Otherwise those reads are
   repeated.
@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 
 from shardkv.client.core.operations import READ_TRAFFIC
-from shardkv.client.errors import DeadlineExceeded, ShardKVError, Unavailable
+from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.resp.blocked_keys import KeysBlocked
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import Read, ReadBudget
@@ -61,7 +61,7 @@ class Run:
         return MAX_STEPS if size > MAX_WRITE_BYTES else len(self._batch)
 
     async def advance(self) -> list[Outcome]:
-        """Do one or more of the first steps, and return the outcome of each."""
+        """Do any number of the first steps, and return the outcome of each."""
         self.failures = []
         try:
             outcomes = await (self._read() if self.steps[0][3] == READ_TRAFFIC else self._write())
@@ -85,9 +85,12 @@ class Run:
             except KeysBlocked:
                 pass  # Only the write to that key needs to wait.
             except (DeadlineExceeded, Unavailable) as error:
-                # The batch may have been done, and retrying each write could take one timeout for each.
-                self.failures.append((error, [step[1] for step in batch]))
-                return [error] * len(batch)
+                keys = [step[1] for step in batch]
+                self.failures.append((error, keys))
+                if isinstance(error, OutcomeUnknown) or len(self._clerk.groups_of(keys)) == 1:
+                    return [error] * len(batch)
+                self._is_optimistic = False
+                return []  # Some groups may be healthy. Their writes need new deadlines.
             except ShardKVError:
                 pass
             self._is_optimistic = False
@@ -103,20 +106,24 @@ class Run:
     def _next_writes(self) -> list[Step]:
         """The longest prefix of the steps that can be committed without reading first."""
         locate, keys = self._clerk.locate, set[bytes]()
-        group, has_one_group, has_only_puts = locate(self.steps[0][1])[1], True, True
+        group, has_one_group = locate(self.steps[0][1])[1], True
         if group == NO_GROUP:  # The first write will load the map.
             return []
+        ailing = self._clerk.ailing_groups()
+        may_span_groups = group not in ailing
         size = operations = 0
         for at, step in enumerate(self.steps):  # Hot path: runs per command.
             kind, key = _kind_of(step), step[1]
             size += len(key) + len(step[2])
             operations += 2 if kind == CAS_OP else 1
             has_one_group = has_one_group and locate(key)[1] == group
-            has_only_puts = has_only_puts and kind in (PUT, CAS_OP)
+            may_span_groups = (
+                may_span_groups and kind in (PUT, CAS_OP) and not (ailing and locate(key)[1] in ailing)
+            )
             if (
                 size > MAX_WRITE_BYTES
                 or operations > MAX_PART_KEYS
-                or not (has_one_group or has_only_puts)
+                or not (has_one_group or may_span_groups)
                 or (kind == CAS_OP and key in keys)  # An expectation does not see the batch's own writes.
             ):
                 return self.steps[:at]

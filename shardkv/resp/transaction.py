@@ -8,11 +8,12 @@ log see each of them. A key is read only if a reply depends on it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple, assert_never
 
 from shardkv.client._async.transactions import AsyncTransaction
+from shardkv.client.core.commit.gates import GatedBody
 from shardkv.client.core.requests import check_key
 from shardkv.client.entries import Entry
 from shardkv.client.errors import (
@@ -69,6 +70,14 @@ Expected = Sequence[tuple[bytes, bytes | None]]
 """Keys with the fingerprints that they must have. None means that the key must be absent."""
 
 
+class Gate(NamedTuple):
+    """Takes the place of some expectations of a commit (`client/core/commit/gates.py`)."""
+
+    key: bytes
+    unchecked_keys: Collection[bytes]  # The commit does not validate the reads of these keys.
+    while_locked: Callable[[], Awaitable[bool]]
+
+
 class ProxyTransaction(AsyncTransaction):
     """A transaction with the proxy's limits."""
 
@@ -76,6 +85,7 @@ class ProxyTransaction(AsyncTransaction):
     """If set, it replaces the deadline of `end_by` for a commit that writes, once that has had its turn."""
     check_commit: Callable[[], None] | None = None
     """It runs after a wait for a turn to commit, and may raise an error instead."""
+    gate: Gate | None = None
     _writes: Sequence[Write] = ()
 
     def set_writes(self, writes: Sequence[Write]) -> None:
@@ -120,7 +130,10 @@ class ProxyTransaction(AsyncTransaction):
                 f"the transaction has {body.count} reads and writes of keys with {body.size} bytes, "
                 f"but the limits are {MAX_OPERATIONS} and {max_bytes} bytes"
             )
-        return body
+        if (gate := self.gate) is None:
+            return body
+        expected = tuple([each for each in body.expected if each[0] not in gate.unchecked_keys])
+        return GatedBody(expected, (), body.writes, gate_key=gate.key, while_locked=gate.while_locked)
 
     def has_read(self, expected: Expected) -> bool:
         """Whether the transaction has read these keys, and found what is expected. This ignores touches."""
@@ -238,6 +251,17 @@ class BufferedExecutor:
 
     def read_bytes_at(self, keys: Iterable[bytes]) -> int:
         return sum(len(self._stored_values.get(key) or b"") for key in keys)
+
+    def restarted(
+        self, values: Mapping[bytes, bytes | None], entries: Mapping[bytes, Entry | None]
+    ) -> BufferedExecutor | None:
+        """A new executor that has read the same, except for these. None if they are the same too."""
+        if not entries and values.items() <= self._stored_values.items():
+            return None
+        other = BufferedExecutor(self._tx, self._limits)
+        other._stored_values = self._stored_values | dict(values)
+        other._stored_left_ms = self._stored_left_ms | {key: _left_ms_of(each) for key, each in entries.items()}
+        return other
 
     async def prefetch(self, reads: dict[bytes, bool]) -> None:
         """Read the keys from `plan_reads` in few round trips. Raises CommandError for oversized values."""

@@ -115,6 +115,7 @@ PURE = {
     "wire/kv/causality.py",
     "wire/kv/frames.py",
     "wire/kv/key_ranges.py",
+    "wire/kv/separate_writes.py",
     "wire/kv/small_frames.py",
     "wire/security/secret_strength.py",
     "wire/security/secrets.py",

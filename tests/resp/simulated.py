@@ -2,8 +2,10 @@
 
 import asyncio
 import io
+from collections import defaultdict
 from random import Random
 
+from shardkv import Change, Synced
 from shardkv.client.core.orphans import Barrier
 from shardkv.proxy.audit import CallerAudit
 from shardkv.resp.clerk import ProxyClerk
@@ -47,6 +49,21 @@ async def with_dead_group(world):
     assert await proxy.connect()("SET", "z", 1) == "+OK"
     await world.crash(await world.leader(2))
     return proxy
+
+
+async def watched(world, scenario):
+    """The scenario's result, and the values that a watch has delivered for each key meanwhile."""
+    clerk, values = world.clerk(), defaultdict(list)
+    async with clerk.watch("0/", synced=True, reset=False) as events:
+        while not isinstance(await events.next(timeout=30), Synced):
+            pass
+        result = await scenario
+        await asyncio.sleep(1)
+        await asyncio.gather(clerk.put("0/!", "end"), clerk.put("0/~", "end"))
+        while not (values[b"0/!"] and values[b"0/~"]):
+            if isinstance(event := await events.next(timeout=30), Change):
+                values[event.key].append(event.value)
+    return result, {key: each for key, each in values.items() if each != [b"end"]}
 
 
 def slow_down(proxy, seconds):

@@ -1,18 +1,29 @@
-"""No event, row of the history or undo shows whether the proxy has combined independent commands."""
+"""No reply, event, row of the history or undo shows whether the proxy has combined independent commands."""
 
 import asyncio
 from collections import defaultdict
+from itertools import batched, count
 from random import Random
 
 import pytest
 
-from shardkv import Change, Synced, UndoConflict
+from shardkv import UndoConflict
+from shardkv.raft.protocol.space import Space
 from shardkv.resp.clerk import LEVEL_RETRY_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.kv.features import LEVEL, Feature
 from tests.helpers.cases import cases
-from tests.resp.concurrency import spread
-from tests.resp.simulated import kind_of, multi, now, record_commits, start_proxy
+from tests.resp.concurrency import alongside, spread
+from tests.resp.simulated import (
+    intercept_commits,
+    kind_of,
+    multi,
+    now,
+    record_commits,
+    start_proxy,
+    watched,
+    with_dead_group,
+)
 from tests.sim import loop
 from tests.sim.nodes.machine import older_release
 from tests.sim.world import in_world
@@ -36,21 +47,6 @@ async def quiet_moment(world):
     moment = world.start_ms / 1000 + loop.world_time()
     await asyncio.sleep(3)
     return moment
-
-
-async def watched(world, scenario):
-    """The scenario's result, and the values that a watch has delivered for each key meanwhile."""
-    clerk, values = world.clerk(), defaultdict(list)
-    async with clerk.watch("0/", synced=True, reset=False) as events:
-        while not isinstance(await events.next(timeout=30), Synced):
-            pass
-        result = await scenario
-        await asyncio.sleep(1)
-        await asyncio.gather(clerk.put("0/!", "end"), clerk.put("0/~", "end"))
-        while not (values[b"0/!"] and values[b"0/~"]):
-            if isinstance(event := await events.next(timeout=30), Change):
-                values[event.key].append(event.value)
-    return result, {key: each for key, each in values.items() if each != [b"end"]}
 
 
 def draw_write(rng, keys):
@@ -134,12 +130,12 @@ async def test_a_watch_delivers_each_write_of_connections_that_wait_for_one_key(
 async def test_a_long_pipeline_on_two_keys_shares_commits_and_delivers_each_write(world):
     client = (await start(world, retained=None)).connect()
 
-    async def count():
+    async def increment():
         began = now()
         await client.pipeline([["INCR", "b"], ["INCR", "z"]] * 600)
         assert 1200 / (now() - began) > 10_000
 
-    _, events = await watched(world, count())
+    _, events = await watched(world, increment())
     assert events[b"0/b"] == events[b"0/z"] == [b"%d" % number for number in range(1, 601)]
 
 
@@ -188,3 +184,103 @@ def test_groups_of_the_previous_level_take_pipelines_at_full_speed_until_they_ri
         assert events == {b"0/b": [b"1", b"2"]}
 
     in_world(groups=(), shards=1, controllers=1, replicas=1)(scenario)()
+
+
+# ---- Groups that a pipeline only reads
+
+
+@pytest.mark.parametrize("read", [["GET", "z"], ["MGET", "b", "z"], ["TTL", "z"]], ids=" ".join)
+def test_a_pipeline_that_writes_one_group_and_reads_a_full_one_keeps_its_rate(read):
+    @in_two_groups
+    async def scenario(world):
+        client = (await start(world, retained=None)).connect()
+        await client("SET", "z", 1)
+        world.set_space(await world.leader(2), Space.FULL)
+        await asyncio.sleep(5)
+        began, replies = now(), await client.pipeline([["INCR", "b"], read] * 500)
+        assert replies[::2] == list(range(1, 501)) and set(map(kind_of, replies)) == {"OK"}
+        assert len(replies) / (now() - began) > 5_000
+
+    scenario()
+
+
+@in_two_groups
+async def test_a_group_that_dies_while_a_pipeline_reads_it_leaves_no_key_locked(world):
+    proxy, victim = await start(world, retained=None), await world.leader(2)
+    send = proxy.clerk._send
+
+    def kill_and_commit(make, timeout):
+        proxy.clerk._send = send
+        world.kill(victim)
+        return send(make, timeout)
+
+    intercept_commits(proxy, kill_and_commit)
+    _, *replies = await proxy.connect().pipeline([["GET", "a"], *[["INCR", "b"], ["GET", "z"]] * 4])
+    assert replies[::2] == [1, 2, 3, 4] and set(map(kind_of, replies[1::2])) == {"-UNAVAILABLE"}
+    assert await world.clerk().get("0/b", timeout=1) == b"4"
+
+
+@in_two_groups
+async def test_a_read_of_another_group_takes_effect_at_its_place_among_the_writes(world):
+    """Each side writes its own key, and then reads the other. So at least one must see the other's write."""
+    client, clerk = (await start(world, retained=None)).connect(), world.clerk()
+    numbers, seen_by_clerk, seen_by_pipeline = count(1), {}, {}
+
+    async def write_z_and_read_b():
+        await clerk.put("0/z", str(z := next(numbers)))
+        seen_by_clerk[z] = int(await clerk.get("0/b") or 0)
+
+    async def write_b_and_read_z():
+        began = now()
+        for _ in range(20):
+            replies = await client.pipeline([["INCR", "b"], ["GET", "z"]] * 20)
+            seen_by_pipeline.update((b, int(z or 0)) for b, z in batched(replies, 2, strict=True))
+        assert now() - began < 1  # The writer of `z` causes no conflicts.
+
+    await alongside([write_z_and_read_b], write_b_and_read_z())
+    for b, seen_z in seen_by_pipeline.items():
+        assert seen_by_clerk.get(seen_z + 1, b) >= b
+
+
+@in_two_groups
+async def test_pipelines_that_each_read_the_group_that_the_other_writes_do_not_stall(world):
+    proxies, began = [await start(world, retained=None), await start_proxy(world)], now()
+    pipelines = [[["INCR", written], ["GET", read]] * 1000 for written, read in ("bz", "zb")]
+    first, second = await asyncio.gather(
+        *map(lambda proxy, each: proxy.connect().pipeline(each), proxies, pipelines)
+    )
+    assert first[::2] == second[::2] == list(range(1, 1001)) and now() - began < 2
+
+
+# ---- Groups that are down or full
+
+
+@pytest.mark.parametrize("fault", ["down", "low"])
+def test_each_set_of_a_pipeline_has_its_own_result_and_no_later_commit_spans_the_failed_group(fault):
+    @in_two_groups
+    async def scenario(world):
+        proxy, victim = await start(world, retained=None), await world.leader(2)
+        if fault == "down":
+            await world.crash(victim)
+        else:
+            world.set_space(victim, Space.LOW)
+        await asyncio.sleep(5)
+        kinds = ["OK", "OK", "-UNAVAILABLE" if fault == "down" else "-OOM"] * 4
+        for _ in range(2):
+            commits = record_commits(proxy)
+            replies = await proxy.connect().pipeline([["SET", key, 1] for key in "bcz" * 4])
+            assert list(map(kind_of, replies)) == kinds
+        assert commits and all(len(proxy.clerk.groups_of(body.keys)) == 1 for body in commits)
+
+    scenario()
+
+
+@in_two_groups
+async def test_a_write_to_a_healthy_key_does_not_wait_for_a_transaction_that_needs_a_dead_group(world):
+    proxy = await with_dead_group(world)
+    await proxy.connect()("GET", "z")
+    both = asyncio.ensure_future(proxy.connect()("MSET", "a", 1, "z", 1))
+    await asyncio.sleep(0.001)
+    began = now()
+    assert await proxy.connect()("SET", "a", 2) == "+OK" and now() - began < 0.1
+    assert "group 2 does not answer" in await both

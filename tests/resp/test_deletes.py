@@ -2,13 +2,16 @@
 
 import asyncio
 from functools import partial
+from unittest import mock
 
 import pytest
 
 from shardkv.resp import clerk
 from shardkv.resp.read_budget import ReadBudget
+from shardkv.wire.kv.features import Feature
 from tests.resp.concurrency import spread
-from tests.resp.simulated import intercept_commits, kind_of, multi, start_proxy
+from tests.resp.simulated import intercept_commits, kind_of, multi, start_proxy, watched, with_dead_group
+from tests.sim.nodes.machine import older_release
 from tests.sim.world import in_world
 
 in_two_groups = in_world(shards=1, controllers=1, replicas=1)
@@ -38,10 +41,10 @@ async def test_two_clients_that_delete_large_values_count_each_once(world):
 
 @pytest.mark.usefixtures("small_budget")
 @in_two_groups
-async def test_a_transaction_that_deletes_too_large_values_does_nothing(world):
+async def test_a_transaction_deletes_values_that_are_too_large_for_the_proxy_to_read(world):
     client = (await start_with_keys(world))[0].connect()
-    assert kind_of((await client.pipeline(multi(["DEL", *KEYS])))[-1]) == "-EXECABORT"
-    assert await client("DBSIZE") == len(KEYS) + 1
+    assert (await client.pipeline(multi(["DEL", *KEYS])))[-1] == [len(KEYS)]
+    assert await client("DBSIZE") == 1
 
 
 @in_two_groups
@@ -58,16 +61,60 @@ async def test_many_conflicts_do_not_make_the_count_approximate(world):
     assert await proxy.connect()("DEL", *KEYS) + sum(taken) == len(KEYS)
 
 
-def test_a_transaction_is_split_only_if_it_has_nothing_but_deletes_of_one_key_each(monkeypatch):
-    monkeypatch.setattr("shardkv.resp.clerk.MAX_KEYS", 4)
-    monkeypatch.setattr("shardkv.resp.clerk.MAX_PART_KEYS", 4)
-    monkeypatch.setattr("shardkv.resp.transaction.MAX_OPERATIONS", 8)
+# ---- Transactions that only delete
 
-    @in_world(groups=[1], shards=1, controllers=1, replicas=1)
+MANY = [f"b{number:03}" for number in range(300)]
+
+
+@pytest.fixture
+def few_deletes(monkeypatch):
+    """More than `MAX_PART_KEYS` deletes are committed without a read, and 0.18 would need pieces for them."""
+    monkeypatch.setattr("shardkv.resp.clerk.MAX_PART_DELETES", 256)
+    monkeypatch.setattr("shardkv.resp.clerk.MAX_KEYS", 256)
+    monkeypatch.setattr("shardkv.resp.clerk.MAX_DELETES", 310)
+    monkeypatch.setattr("shardkv.resp.transaction.MAX_OPERATIONS", 512)
+
+
+async def delete_each(client, keys):
+    return (await client.pipeline(multi(*(["DEL", key] for key in keys))))[-1]
+
+
+@pytest.mark.usefixtures("few_deletes")
+@pytest.mark.parametrize("last", ["c", "z"])
+def test_a_large_transaction_counts_each_deleted_key_once_and_has_no_event_for_an_absent_one(last):
+    @in_two_groups
     async def scenario(world):
-        client, keys = (await start_proxy(world)).connect(), [f"b{number}" for number in range(6)]
-        await client.pipeline([["SET", key, 1] for key in keys])
-        assert kind_of((await client.pipeline(multi(["DEL", *keys])))[-1]) == "-ERR"
-        assert (await client.pipeline(multi(*(["DEL", key] for key in keys))))[-1] == [1] * len(keys)
+        client = (await start_with_keys(world))[0].connect()
+        await client.pipeline([["SET", key, 1, "EX", 1000] for key in [*MANY[::2], last]])
+        replies, events = await watched(world, delete_each(client, [*MANY, last, last]))
+        assert replies == [1, 0] * 150 + [1, 0]
+        assert events == {f"0/{key}".encode(): [None] for key in [*MANY[::2], last]}
 
     scenario()
+
+
+@pytest.mark.usefixtures("few_deletes")
+@in_two_groups
+async def test_a_large_transaction_deletes_nothing_beyond_its_limit_or_while_a_group_is_down(world):
+    client = (await with_dead_group(world)).connect()
+    assert kind_of(await delete_each(client, ["a", *MANY, "z"])) == "-UNAVAILABLE"
+    assert "narrower pattern" in await delete_each(client, ["a", *MANY, *range(10)])
+    assert await client("GET", "a") == b"0"
+
+
+@pytest.mark.usefixtures("few_deletes")
+@in_two_groups
+async def test_a_vote_without_its_counts_never_leads_to_wrong_ones(world):
+    client = (await start_with_keys(world))[0].connect()
+    with mock.patch("shardkv.state.txn.participant.pack_absent_keys", side_effect=[b"", b"\0" * 8]):
+        assert kind_of(await delete_each(client, ["b0", *MANY, "z0"])) == "-UNKNOWN"
+
+
+@pytest.mark.usefixtures("few_deletes")
+@in_world(groups=(), shards=1, controllers=1, replicas=1)
+async def test_groups_of_the_previous_level_still_take_a_large_transaction_of_deletes(world):
+    with older_release(Feature.COUNTED_DELETES.level - 1):
+        await world.join(1, 2)
+        await world.settle()
+        client = (await start_with_keys(world))[0].connect()
+        assert await delete_each(client, ["b0", *MANY, "z0"]) == [1, *[0] * 300, 1]

@@ -354,7 +354,7 @@ def test_a_del_that_fails_after_its_first_piece_does_not_claim_that_nothing_was_
     scenario()
 
 
-def test_the_consecutive_writes_of_a_pipeline_fail_together_if_one_group_is_down():
+def test_the_consecutive_writes_of_a_pipeline_have_their_own_results_if_one_group_is_down():
     @in_world(shards=1, controllers=1, replicas=1)
     async def scenario(world):
         await spread(world)
@@ -364,7 +364,7 @@ def test_the_consecutive_writes_of_a_pipeline_fail_together_if_one_group_is_down
         await world.crash(await world.leader(1))
         assert await client.pipeline([["SET", "z", 2]]) == ["+OK"]
         replies = await client.pipeline([["SET", "z", 3], ["SET", "a", 3]])
-        assert [reply.split()[0] for reply in replies] in (["-UNKNOWN"] * 2, ["-UNAVAILABLE"] * 2)
+        assert [reply.split()[0] for reply in replies] == ["+OK", "-UNAVAILABLE"]
         await world.start_all()
 
     scenario()

@@ -16,6 +16,7 @@ The arguments and results of single operations in a frame:
     ttl.py              TTLs and leased keys; `short_ttls.py` detects TTLs under one second
     entries.py          a key's value, version and TTL, read at once
     transactions.py     transactions, and the messages of two-phase commit
+    separate_writes.py  independent writes that share the commit of one transaction
     causality.py        the cluster time in those messages
 
 The calls that have messages of their own:

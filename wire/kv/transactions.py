@@ -63,6 +63,9 @@ HEADER = struct.Struct("<HHH")
 BASIC_WRITE_KINDS = frozenset((PUT, APPEND, DELETE, INCR))
 # A put that leaves the key's deadline unchanged. It exists only in bodies, from feature level 3 on.
 PUT_KEEP_TTL = 128
+# A delete whose participant reports in its vote whether the key was absent, from feature level 15 on. A body
+# with such deletes has nothing else.
+COUNTED_DELETE = 129
 # The kinds of write that only a full body may contain, also with the marks of separate writes.
 TTL_WRITE_KINDS = frozenset(
     kind | mark for kind in (WITH_TTL, EXPIRE, PUT_KEEP_TTL) for mark in (0, ALONE, LABELLED)
@@ -75,6 +78,8 @@ ENTRY_FINGERPRINT_BYTES = MAX_INLINE_VALUE_BYTES + 2
 
 # The maximum number of expectations, ranges and writes in one operation. It is part of the format.
 MAX_PART_KEYS = 256
+MAX_PART_DELETES = 2048  # The same limit for counted deletes, which cost a replica less.
+MAX_DELETES = 100_000  # The maximum number of counted deletes in a transaction.
 # The default size limit of one operation. Servers may be configured with another.
 MAX_PART_BYTES = Limits().value_bytes
 # The maximum number of expectations, ranges and writes in a transaction. The clerk splits a transaction with
@@ -100,6 +105,12 @@ class Body:
     writes: tuple[tuple[int, bytes, bytes], ...] = ()  # Each item is (kind, key, value).
     # The label of each write, if they are separate. Only `unpack` sets this: a clerk's writes keep their marks.
     labels: tuple[bytes, ...] = ()
+    has_counted_deletes: bool = False  # Likewise, `unpack` turns these into plain deletes, and sets this.
+
+    @property
+    def needs_votes(self) -> bool:
+        """Whether a clerk must use two-phase commit even if one group has all keys."""
+        return bool(self.writes) and self.writes[0][0] == COUNTED_DELETE
 
     @property
     def has_marks(self) -> bool:
@@ -213,7 +224,9 @@ def unpack(data: bytes, is_full: bool = True) -> Body:
     if len(data) < HEADER.size:
         raise MalformedFrame("a transaction without a header")
     expectations, ranges, writes = HEADER.unpack_from(data)
-    if not 0 < expectations + ranges + writes <= MAX_PART_KEYS:
+    is_counted = 0 < writes == data.count(COUNTED_DELETE, HEADER.size, HEADER.size + writes)
+    is_counted = is_counted and not (expectations or ranges)
+    if not 0 < expectations + ranges + writes <= (MAX_PART_DELETES if is_counted else MAX_PART_KEYS):
         raise MalformedFrame(f"an operation must have 1 to {MAX_PART_KEYS} keys and ranges")
     offset = HEADER.size + expectations + writes
     has_value = data[HEADER.size : HEADER.size + expectations]  # A byte is 0 if its key must be absent.
@@ -242,6 +255,8 @@ def unpack(data: bytes, is_full: bool = True) -> Body:
     arguments = strings[writes_at + 1 :: 2]
     if b"" in read or b"" in written:
         raise MalformedFrame("a transaction with an empty key")
+    if is_counted:
+        return Body(writes=tuple([(DELETE, key, b"") for key in written]), has_counted_deletes=True)
     all_writes = tuple(zip(write_kinds, written, arguments, strict=True))
     labels: tuple[bytes, ...] = ()
     if not BASIC_WRITE_KINDS.issuperset(write_kinds):
@@ -374,6 +389,7 @@ Span = tuple[bytes, bytes]  # A key range as (start, end). An empty end is unbou
 # The fields are issued_ms, the number of the first part, the number of parts, and the bytes of their ranges.
 PREPARE_HEADER = struct.Struct("<QQHI")
 RESOLVE_REQUEST = struct.Struct("<BQ")  # The fields are the resolve action and issued_ms.
+ABSENT_KEYS_HEADER = struct.Struct("<II")  # The fields are the number of keys, and the bytes that follow.
 # The maximum number of participants in one transaction.
 MAX_PARTS = 64
 # The next four decide votes, so they are part of the format.
@@ -409,7 +425,9 @@ class ParticipantStatus(IntEnum):
     to report, or how far a request got.
     """
 
-    YES = 1  # The part is prepared, and waits for the decision.
+    # The part is prepared, and waits for the decision. In the first vote on counted deletes, the keys that were
+    # absent follow (`pack_absent_keys`).
+    YES = 1
     NO = 2  # The part voted no, and will never be applied. The reason (a `Status`) and the key follow.
     ABORTED = 3  # The part was not applied, and never will be.
     COMMITTED = 4
@@ -547,6 +565,23 @@ def unpack_participant_reply(value: bytes) -> tuple[ParticipantStatus, bytes]:
     if not value or not ParticipantStatus.YES <= value[0] <= ParticipantStatus.SETTLED:
         raise MalformedFrame("the bytes are not a participant's reply")
     return ParticipantStatus(value[0]), value[1:]
+
+
+def pack_absent_keys(keys: Sequence[bytes]) -> bytes:
+    """The result is never empty, and those of several votes can be joined."""
+    strings = pack_strings(keys)
+    return ABSENT_KEYS_HEADER.pack(len(keys), len(strings)) + strings
+
+
+def unpack_absent_keys(data: bytes) -> set[bytes]:
+    """The keys in joined results of `pack_absent_keys`. Raises MalformedFrame."""
+    keys: set[bytes] = set()
+    while data:
+        count, size = unpack_fields(ABSENT_KEYS_HEADER, data, "a vote without its header", has_tail=True)
+        end = ABSENT_KEYS_HEADER.size + size
+        keys.update(unpack_strings(data, count, ABSENT_KEYS_HEADER.size, min(end, len(data))))
+        data = data[end:]
+    return keys
 
 
 def unresolved_start(resolved_up_to: bytes, end: bytes) -> bytes | None:

@@ -38,6 +38,7 @@ from math import inf
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
+from shardkv.client.core.commit.gates import GatedBody
 from shardkv.client.core.commit.part_sizes import (
     PART_FILL_BYTES,
     PartsTooLarge,
@@ -367,7 +368,7 @@ class Coordinator:
         if clocks.unreachable or clocks.lags() or self._loop.time() >= state.deadline:
             return False
         # A signal may have ended a blocking call before its transaction has reached the core.
-        if state.is_notified() or self._must_queue(transaction.body):
+        if state.is_notified() or self._must_queue(transaction.body) or isinstance(transaction.body, GatedBody):
             return False
         try:
             parts = self._split(transaction.body, transaction.max_bytes, transaction.is_small, {})
@@ -421,6 +422,24 @@ class Coordinator:
         state.give_up_at = state.deadline + ABANDON_SECONDS
         self._prepare(state, zip(attempt.participants.numbers, parts, strict=True), state.deadline)
 
+    def _send_gated_parts(self, state: CommitState, parts: list[Part], body: GatedBody) -> None:
+        """Send these parts now, and the gate once they have voted yes and the body's function has agreed."""
+        gate = _make_part(body.gate, (span_of(body.gate),))
+        attempt = self._begin_attempt([*parts, gate])
+        *numbers, gate_number = attempt.participants.numbers
+
+        async def open_gate() -> None:
+            if await body.while_locked():
+                self._prepare(state, [(gate_number, gate)], state.deadline)
+            else:  # The gate was never sent, so it can never vote yes.
+                attempt.record_status(gate_number, ParticipantStatus.NO, bytes([Status.CAS_FAILED]))
+                state.decide()
+
+        state.begin(attempt)
+        state.open_gate = open_gate
+        state.give_up_at = state.deadline + ABANDON_SECONDS
+        self._prepare(state, zip(numbers, parts, strict=True), state.deadline)
+
     async def _commit(
         self, transaction: TransactionOperation, state: CommitState, is_started: bool
     ) -> tuple[int, bytes]:
@@ -446,7 +465,10 @@ class Coordinator:
                 await self._probe_unreachable_groups(state, parts, deadline)
                 if state.is_notified():
                     break
-                self._send_parts(state, parts)
+                if isinstance(transaction.body, GatedBody):
+                    self._send_gated_parts(state, parts, transaction.body)
+                else:
+                    self._send_parts(state, parts)
             is_started = False
             decision = await self._wait_for_decision(state, state.give_up_at)
             if not value_sizes and self._may_have_overflowed(state):
@@ -885,6 +907,9 @@ class Coordinator:
             statuses.setdefault(seq, YES_VOTE)
             if len(statuses) < state.attempt.participants.count:
                 # Votes are still missing. Any status but a yes would already have decided the transaction.
+                if state.open_gate is not None and len(statuses) == state.attempt.participants.count - 1:
+                    state.requests.append(self._loop.create_task(state.open_gate()))
+                    state.open_gate = None
                 return
         elif isinstance(reply, bytes):
             state.record_reply(seq, operation, reply)
@@ -1124,6 +1149,7 @@ class CommitState:
         "is_open",
         "lane_bits",
         "losses",
+        "open_gate",
         "reason",
         "rejection",
         "requests",
@@ -1151,7 +1177,9 @@ class CommitState:
         self.losses = 0  # The number of attempts that found a key locked.
         self.reservation: Reservation | None = None  # Only a contended transaction has one.
         # The requests to cancel when the attempt ends. A timer stands for a query that is about to be repeated.
-        self.requests: list[PartRequest | asyncio.TimerHandle] = []
+        self.requests: list[PartRequest | asyncio.TimerHandle | asyncio.Task[None]] = []
+        # It runs as one of those requests when only the gate of a `GatedBody` has yet to vote.
+        self.open_gate: Callable[[], Coroutine[Any, Any, None]] | None = None
 
     def begin(self, attempt: Attempt) -> None:
         self.attempt = attempt
@@ -1180,6 +1208,7 @@ class CommitState:
             request.cancel()
         # This breaks the reference cycles, whose collection would take half of a clerk's CPU time.
         self.requests.clear()
+        self.open_gate = None
 
     def record_reply(self, seq: int, operation: Operation, value: bytes) -> None:
         """Record a participant's reply."""
@@ -1237,9 +1266,10 @@ class CommitState:
         Otherwise its deadline might pass before the task ends, and it would wrongly get an error that says that
         nothing was done.
         """
+        result = status, self.attempt.vote_details() if status == Status.OK else b""
         if not self.is_notified():
-            self._succeed((status, b""))
-        return status, b""
+            self._succeed(result)
+        return result
 
     def outcome_unknown_error(self, decision: Decision | None = None) -> OutcomeUnknown:
         """Build the error for a caller that may query the outcome later.

@@ -15,7 +15,7 @@ from bisect import bisect_right
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 from enum import Enum
-from itertools import chain
+from itertools import batched, chain
 
 from shardkv.client.core.commit.part_sizes import PART_FILL_BYTES, ValueSizes, kept_bytes
 from shardkv.client.core.operations import Session
@@ -24,6 +24,7 @@ from shardkv.shardctrler.shard_map import inside, quote_key
 from shardkv.wire.kv.frames import FIRST_KEY
 from shardkv.wire.kv.transactions import (
     FINAL_STATUSES,
+    MAX_PART_DELETES,
     MAX_PART_KEYS,
     Body,
     ParticipantList,
@@ -40,6 +41,8 @@ def split_to_fit(body: Body, max_bytes: int, value_sizes: ValueSizes | None = No
     """
     if not value_sizes and body.fits(max_bytes // 2):
         return [body]
+    if body.needs_votes:
+        return _split_deletes(body, max_bytes // 2)
     pieces, pending, count, size, held = list[Body](), list[Body](), 0, 0, 0
     for unit in _indivisible_units(body):
         if unit.count > MAX_PART_KEYS and not unit.ranges:
@@ -61,6 +64,14 @@ def split_to_fit(body: Body, max_bytes: int, value_sizes: ValueSizes | None = No
         pending.append(unit)
         count, size, held = count + unit.count, size + unit.size, held + unit_held
     return [*pieces, merge_bodies(pending)]
+
+
+def _split_deletes(body: Body, max_bytes: int) -> list[Body]:
+    """Split counted deletes. Their keys are distinct, so this needs no units, which would cost far more."""
+    writes = sorted(body.writes)
+    longest = Body(writes=(max(writes, key=lambda write: len(write[1])),))
+    count = max(1, min(MAX_PART_DELETES, max_bytes // longest.size))
+    return [Body(writes=piece) for piece in batched(writes, count, strict=False)]
 
 
 def span_of(piece: Body) -> tuple[bytes, bytes]:
@@ -215,6 +226,11 @@ class Attempt:
     def voted_no(self, seq: int) -> bool:
         """Return whether the part voted no or was never sent. It then locked nothing, and needs no decision."""
         return seq in self.statuses and self.statuses[seq][0] is ParticipantStatus.NO
+
+    def vote_details(self) -> bytes:
+        """Return the joined details of all yes votes, or empty bytes if one has none."""
+        details = [detail for _, detail in self.statuses.values()]
+        return b"".join(details) if all(details) and len(details) == self.participants.count else b""
 
     def first_rejection(self) -> bytes:
         """Return the status and key of the first no vote, or empty bytes if there is none."""

@@ -83,6 +83,7 @@ class Dispatcher:
         self.lanes = LaneSelector(router.lookup)
         self.batchers: dict[tuple[Gid, int], Batcher] = {}  # Keyed by group and lane.
         self.active_batchers = 0
+        self.full_groups: set[Gid] = set()  # Their last reply to writes has rejected one for lack of space.
         self._unrouted: list[Operation] = []  # The remaining operations of `route_all`. The last one is next.
         self._is_routing = False
 
@@ -197,7 +198,7 @@ class Dispatcher:
 
     def _lies_in_one_group(self, operation: TransactionOperation, primary: Shard) -> bool:
         """Return whether one group serves all keys of the transaction, according to the cached shard map."""
-        if operation.is_scattered:
+        if operation.is_scattered or operation.body.needs_votes:
             return False
         body = operation.body
         if body.count > FEW_KEYS and operation.lies_in(primary):

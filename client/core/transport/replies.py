@@ -109,6 +109,7 @@ class ReplyListener(Protocol):
     operations: OperationTable
     router: Router
     clocks: GroupClocks
+    full_groups: set[Gid]
 
     def on_wrong_group(self, shard: int, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         """Record that group `gid` does not serve the shard, and redirects to group `hint` (0 for none)."""
@@ -257,7 +258,9 @@ class ReplyHandler:
     # ---- Outcomes of a whole frame
 
     def _on_results(self, sections: Sections, size: int, replies: list[SectionReply]) -> None:
-        if self._kind == frames.READ:
+        if self._kind == frames.WRITE:
+            self._clerk.full_groups.discard(self._gid)
+        else:
             served = sum(len(reply.statuses) - reply.statuses.count(Status.NOT_ANSWERED) for reply in replies)
             self._flow.on_read_reply(size, served)
             if size > MAX_SMALL_BYTES or self._is_bulk:
@@ -317,6 +320,7 @@ class ReplyHandler:
                     operations, BadRequest, f"{address} refused the request: {with_upgrade_hint(text)}"
                 )
             case Code.OUT_OF_SPACE:
+                self._clerk.full_groups.add(self._gid)
                 self._reject(operations, OutOfSpace, f"{address}: {text}")
             case Code.DENIED:
                 self._reject(
@@ -420,6 +424,8 @@ class ReplyHandler:
         scattered: list[Operation] = []
         delayed: dict[int, list[Operation]] = {}
         throttled: dict[int, list[Operation]] = {}
+        if Status.OUT_OF_SPACE in reply.statuses:
+            self._clerk.full_groups.add(self._gid)
         oldest_ms = _oldest_issue_ms(frame) if Status.SESSION_EXPIRED in reply.statuses else 0
         for operation, status, value in zip(members, reply.statuses, reply.values, strict=True):
             if status <= LAST_RESULT:

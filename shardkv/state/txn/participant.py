@@ -49,6 +49,7 @@ from shardkv.wire.kv.frames import FIRST_KEY, Status
 from shardkv.wire.kv.separate_writes import Write, labelled, pack_label, strip_marks
 from shardkv.wire.kv.transactions import (
     FINAL_STATUSES,
+    MAX_PART_KEYS,
     MAX_PARTICIPANT_BYTES,
     MAX_SHARD_BYTES,
     PARTICIPANT_OVERHEAD_BYTES,
@@ -57,6 +58,7 @@ from shardkv.wire.kv.transactions import (
     ParticipantStatus,
     Prepare,
     ResolveAction,
+    pack_absent_keys,
     pack_fields,
     unpack,
     unpack_strings,
@@ -71,6 +73,9 @@ HEADER = struct.Struct("<BQQHHHH")
 NO_TTL, DELETED, KEEPS_DEADLINE, HAS_TTL = range(4)
 HAS_STEPS = 0x80  # This bit of the stored state means that a last string has the participant's steps.
 FIRST_LONE_NUMBER = 1 << 31  # Writes that are alone get labels with numbers above those of any clerk.
+# A participant with more than `MAX_PART_KEYS` deletes charges this much for each to the frame's work budget. So
+# one log entry takes about 8,000, which bounds a replica's pause and a row of the change log.
+DELETE_COST_BYTES = 2 << 10
 KEEP_DEADLINE = -1  # Stands in for a TTL if the key keeps its current deadline.
 
 
@@ -216,11 +221,11 @@ class Participant:
             ParticipantList(first, spans),
             issued_ms,
             ParticipantState(state & ~HAS_STEPS),
-            writes,
-            reads,
-            ranges,
-            ttls_ms,
-            tuple(map(labelled, steps.writes, steps.labels)),
+            writes=writes,
+            reads=reads,
+            ranges=ranges,
+            ttls_ms=ttls_ms,
+            steps=tuple(map(labelled, steps.writes, steps.labels)),
         )
 
 
@@ -246,6 +251,8 @@ class PackedPrepared:
     def from_participant(cls, participant: Participant) -> PackedPrepared | None:
         """Pack a participant for its commit. None unless it is prepared and only puts or deletes keys."""
         if participant.state is not PREPARED or participant.ttls_ms or participant.ranges or participant.steps:
+            return None
+        if len(participant.writes) > MAX_PART_KEYS:  # The general rules charge for its deletes.
             return None
         reads = list(participant.reads)
         writes = list(participant.writes)
@@ -635,6 +642,18 @@ def prepare(
         # A correct clerk never leaves so many statuses unacknowledged.
         return bytes([ParticipantStatus.EXPIRED])
 
+    details = b""
+    if body.has_counted_deletes:
+        absent = _absent_keys(body, primary)
+        if absent is None:
+            return _record_status(
+                session_entries[0], number, bytes([ParticipantStatus.NO, Status.VALUE_TOO_LARGE])
+            )
+        # An absent key must stay absent until the commit, but gets no deletion that watches would deliver.
+        deletes = tuple([write for write in body.writes if write[1] not in absent])
+        body = Body(tuple([(key, None) for key in absent]), (), deletes)
+        details = pack_absent_keys(list(absent))
+
     # It votes no if a key is locked, because waiting could deadlock, or if one of its reads is outdated.
     written = {key for _, key, _ in body.writes}
     read = tuple(dict.fromkeys([key for key, _ in body.expected if key not in written]))
@@ -679,11 +698,11 @@ def prepare(
         request.participants,
         request.issued_ms,
         PREPARED,
-        outcome.changes,
-        read,
-        ranges,
-        ttls_ms,
-        _steps_of(body, primary) if body.labels else (),
+        writes=outcome.changes,
+        reads=read,
+        ranges=ranges,
+        ttls_ms=ttls_ms,
+        steps=_steps_of(body, primary) if body.labels else (),
     )
     if not shards[0].participants.has_space(unsplit.size):
         return _record_status(
@@ -699,7 +718,25 @@ def prepare(
         if piece is not None:
             participants.add(piece)
             store.save(piece)
-    return bytes([ParticipantStatus.YES])
+    return bytes([ParticipantStatus.YES]) + details
+
+
+def _absent_keys(body: Body, store: ShardStore) -> dict[bytes, None] | None:
+    """The written keys that do not exist, as an ordered set. None if the values are too large to read."""
+    absent: dict[bytes, None] = {}
+    max_charged_bytes = store.charged_bytes + MAX_SHARD_BYTES
+    for _, key, _ in body.writes:
+        if store.get(key) is None:
+            absent[key] = None
+        if store.charged_bytes > max_charged_bytes:
+            return None
+    _charge_for_deletes(store, len(body.writes))
+    return absent
+
+
+def _charge_for_deletes(store: ShardStore, count: int) -> None:
+    if count > MAX_PART_KEYS:
+        store.charged_bytes += count * DELETE_COST_BYTES
 
 
 def _steps_of(body: Body, store: ShardStore) -> tuple[Write, ...]:
@@ -746,6 +783,7 @@ def _apply_writes(store: ShardStore, participant: Participant) -> Participant:
             else:
                 for key, value in participant.writes.items():
                     store.put(key, value, participant.ttls_ms.get(key, NO_EXPIRY), is_rewritten=key in read)
+        _charge_for_deletes(store, len(participant.writes))
         participant.mark_committed()
     return participant
 

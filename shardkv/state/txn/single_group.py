@@ -89,9 +89,8 @@ class Outcome:
     # The new TTLs of written keys. Keys that are missing here keep their deadline.
     ttls_ms: dict[bytes, int] = field(default_factory=dict)
     results: list[int] = field(default_factory=list)  # The result of each write, if the caller wants them.
-    values: list[bytes | None] = field(
-        default_factory=list
-    )  # The value after each write, if they are separate.
+    # The value after each write, if they are separate.
+    values: list[bytes | None] = field(default_factory=list)
 
 
 # The outcome of a transaction whose new values are too large together. Only this failure names no key.
@@ -192,6 +191,8 @@ def unpack_at_level(packed: bytes, is_full: bool, level: int) -> Body:
         )
     if body.labels and level < Feature.SEPARATE_WRITES.level:
         raise MalformedFrame(f"separate writes need level {Feature.SEPARATE_WRITES.level}")
+    if body.has_counted_deletes and level < Feature.COUNTED_DELETES.level:
+        raise MalformedFrame(f"counted deletes need level {Feature.COUNTED_DELETES.level}")
     return body
 
 
@@ -302,6 +303,8 @@ class SingleGroupTransactions:
         try:
             body = unpack_at_level(packed, is_full, self._expiry.level)
         except MalformedFrame:
+            return BAD_OPERATION, 0
+        if body.has_counted_deletes:  # Only a vote can report their results.
             return BAD_OPERATION, 0
         read = [key for key, _ in body.expected]
         written = [key for _, key, _ in body.writes]
