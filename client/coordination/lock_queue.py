@@ -191,6 +191,7 @@ class Place:
                 address = untried[0] if leader.choose_among(addresses) in tried else leader.address
             tried.add(address)
             untried = [other for other in untried if other != address]
+            client.router.check_connection_later(gid, address)
             hedge = client.router.start_hedge(gid, hold_seconds=wait)
             try:
                 result = await self._call(address, action, wait, deadline)

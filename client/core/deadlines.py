@@ -140,13 +140,12 @@ class DeadlineSweeper:
             self._time_out(operation, unparked)
 
     def withdraw(self, operation: Operation) -> None:
-        """Withdraw the frames that still wait for a connection to the operation's group.
+        """Withdraw the frames that still wait for a connection to the replica of the operation's attempt.
 
         They must not be sent after the caller has got an error that says that nothing was done.
         """
         if operation.sent and not operation.outcome_unknown:
-            for address in self._router.addresses(self._router.lookup(operation.key)[1]):
-                self._withdraw_at(address)
+            self._withdraw_at(operation.address)
 
     def _time_out(self, operation: Operation, unparked: list[Operation]) -> None:
         """End the caller's wait, and add the writes that need no longer wait to `unparked`."""

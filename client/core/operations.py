@@ -87,6 +87,7 @@ class Operation:
     """One request to one shard. It is a plain class with slots, because one is created for every call."""
 
     __slots__ = (
+        "address",
         "cause",
         "deadline",
         "failures",
@@ -135,6 +136,7 @@ class Operation:
         self.outcome_unknown = False  # Whether an attempt that has failed may have been applied, or may yet be.
         self.was_unanswered = False  # Whether an attempt got no reply. A redirect then keeps that `reason`.
         self.frame = 0  # The number of the last frame that contained the operation.
+        self.address = ""  # The replica to which a batcher has sent that frame.
         self.predecessor: Operation | None = None  # For a write, the clerk's previous write to the same key.
         self.successor: Operation | None = None  # The next write to the same key, if it is parked on this one.
         self.needs_later_frame = False  # For a parked write, whether it may not share its predecessor's frame.

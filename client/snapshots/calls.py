@@ -142,6 +142,7 @@ class GroupCalls:
         self.check_open()
         stall_seconds = max(self.options.call_seconds, min_seconds)
         replicas = self.router.addresses(gid)
+        self.router.check_connection_later(gid, address)
         hedge = self.router.start_hedge(gid, hold_seconds=min_seconds)
         try:
             result = await self._caller.call(address, method, payload, stall_seconds, deadline, replicas)

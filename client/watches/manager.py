@@ -603,6 +603,7 @@ class WatchManager:
             wants_previous = any(subscription.watch.mode.wants_previous for subscription in subscriptions)
             cuts = self._cut(list(requested), width)
             parts = [part for cut in cuts for part in cut.parts]
+            self._router.check_connection_later(gid, address)
             result = await self._poll(address, parts, wait, wants_previous)
             code, body = (result.code, result.body) if result.error is None else (None, b"")
             denial = certificate_rejections.record(result, addresses, self._loop.time())

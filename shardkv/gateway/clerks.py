@@ -119,6 +119,15 @@ async def _next_event(
 class BorrowedDialer(ForwardingDialer):
     """Wraps this process's dialer for a clerk, so that the clerk cannot close it."""
 
+    def start_call(
+        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
+    ) -> None:
+        self.wrapped.start_call(address, method, payload, timeout, done)
+
+    def withdraw_unsent(self, address: str) -> None:
+        """This also fails the unsent calls of other borrowers, which retry them like any that found no peer."""
+        self.wrapped.withdraw_unsent(address)
+
     def start_bulk_call(
         self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
     ) -> None:

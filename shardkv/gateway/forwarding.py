@@ -155,6 +155,8 @@ class Forwarder:
         hedge = self._router.start_hedge(gid) if is_routed else None
         try:
             with nullcontext(self._own_dialer) if login is None else self._logins.use(login) as dialer:
+                if is_routed:
+                    self._router.check_connection_later(gid, address, dialer)
                 reply = await (BulkDialer(dialer) if is_bulk else dialer).call(address, method, frame, timeout)
                 if _rejects_first_section(reply):
                     dialer.confirm_group(address, gid)

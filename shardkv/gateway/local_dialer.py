@@ -112,6 +112,13 @@ class LocalDialer(Dialer):
     def resolver(self) -> Resolver | None:
         return self._controllers.resolver
 
+    def has_unsent(self, address: str) -> bool:
+        return self._asserting is not None and self._asserting.has_unsent(address)
+
+    def withdraw_unsent(self, address: str) -> None:
+        if self._asserting is not None:
+            self._asserting.withdraw_unsent(address)
+
     def confirm_group(self, address: str, group: int) -> None:
         if self._asserting is not None:
             self._asserting.confirm_group(address, group)

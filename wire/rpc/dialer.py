@@ -492,6 +492,11 @@ class Connection:
         finally:
             self._forget(number)
 
+    @property
+    def has_unsent(self) -> bool:
+        """Whether any calls still wait for a connection."""
+        return self._stream is not None and not self._stream.is_welcomed and self.has_calls
+
     def withdraw_unsent(self) -> None:
         """Fail the calls that still wait for a connection. They were never sent, and can try other replicas."""
         stream = self._stream
@@ -905,6 +910,10 @@ class TcpDialer(Dialer):
             if second.is_connected() and second.connected_replica == connection.connected_replica:
                 connection = second
         connection.start_call(method, payload, timeout, done)
+
+    def has_unsent(self, address: str) -> bool:
+        connection = self._connections.get(address)
+        return connection is not None and connection.has_unsent
 
     def withdraw_unsent(self, address: str) -> None:
         """See `Connection.withdraw_unsent`."""

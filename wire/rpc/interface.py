@@ -51,6 +51,10 @@ class Dialer:
         """Like `start_call`, for a large request or reply, behind which no small call should wait."""
         self.start_call(address, method, payload, timeout, done)
 
+    def has_unsent(self, address: str) -> bool:
+        """Whether any calls still wait for a connection to `address`. This does not dial."""
+        return False
+
     def withdraw_unsent(self, address: str) -> None:
         """Fail the calls that still wait for a connection to `address`, so that they count as not sent."""
 
@@ -114,6 +118,9 @@ class ForwardingDialer(Dialer):
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         return await self.wrapped.call(address, method, payload, timeout)
+
+    def has_unsent(self, address: str) -> bool:
+        return self.wrapped.has_unsent(address)
 
     def rtt(self, address: str) -> float:
         return self.wrapped.rtt(address)

@@ -532,6 +532,7 @@ class Reservation:
             self._replies.append(reply)
             payload = pack_request(Request(action, self._id, self._ticket, packed))
             client.send_request(address, METHOD, payload, timeout, partial(resolve, reply))
+            client.router.check_connection_later(gid, address)
         replies = zip(parts, self._replies, strict=True)
         return {gid: self._on_reply(gid, await reply) for gid, reply in replies}
 

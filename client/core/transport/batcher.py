@@ -306,7 +306,9 @@ class Batcher:
             # expired.
             issued_ms = min((operation.issued_ms for operation in operations if operation.issued_ms), default=0)
         oldest_ms = issued_ms
+        address, method = self._replicas.select(addresses)
         for operation in operations:  # Hot path: runs per operation.
+            operation.address = address
             if not operation.issued_ms:
                 operation.issued_ms = issued_ms
             elif operation.issued_ms < oldest_ms:
@@ -347,9 +349,9 @@ class Batcher:
             timeout_ms,
         )
 
-        address, method = self._replicas.select(addresses)
         on_reply = partial(self._replies.on_reply, operations, sections, addresses, address, now, len(frame))
         self._send_request(address, method, frame, max(remaining, options.min_attempt_seconds), on_reply)
+        clerk.router.check_connection_later(self._gid, address)
         if self._is_first_frame:
             self._is_first_frame = False
             # This replica is a guess, and its machine may be off. A short call must leave time for another.

@@ -11,6 +11,10 @@ seconds. A search may also find that a group has other shard boundaries than the
 
 Each attempt at a group that hangs takes seconds to fail. So a search also runs in parallel with an attempt that
 has no reply, like a hedged request. It only reads statuses: no operation is resent before its attempt ends.
+
+A drained group's machines may be off, so that connections to them hang. So a call that waits for a connection
+refreshes the map, and is withdrawn if its replica is no longer in there. A connection that merely closes causes
+no refresh, because all clerks would then call the controllers at once.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ from shardkv.shardctrler.locating.previous_owners import PreviousOwners
 from shardkv.shardctrler.locating.shard_search import ShardSearch, ask_groups, with_voters
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
+from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import LeaderTracker, host_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
@@ -43,6 +48,7 @@ OUTAGE_GAP_SECONDS = 5.0
 # A wait of this length for a reply causes a search. An attempt at a hung replica takes longer to fail, so the
 # next attempt can use the result.
 HEDGE_SECONDS = 1.0
+CONNECTION_CHECK_SECONDS = 0.25  # The interval between two checks of calls that wait for a connection.
 SEARCH_SECONDS = 0.5  # The minimum interval between two rounds of the search for the shards of one group.
 SHARED_MAP_SECONDS = 0.25  # A new router waits this long for the controllers if a shared map is at hand.
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
@@ -86,7 +92,7 @@ class Router:
         # The addresses of earlier groups are only looked up, for example by a watch that was paused.
         self._former_addresses: dict[Gid, tuple[str, ...]] = {}
         self.on_prune: Callable[[Config], None] = lambda config: None  # The clerk then prunes its own state.
-        self.on_found: Callable[[Gid], None] = lambda gid: None  # A search has routed shards away from `gid`.
+        self.on_found: Callable[[Gid], None] = lambda gid: None  # Shards were routed away from `gid`.
         self._seen_num = 0  # The configuration as of our last refresh. A shared map may be ahead of it.
         self._redirects: dict[ShardId, Gid] = {}  # These shards are sent to another group than the map says.
         self._leaders: dict[Gid, LeaderTracker] = {}
@@ -103,6 +109,7 @@ class Router:
         self._previous_owners = PreviousOwners(controller)
         self._searches: dict[Gid, ShardSearch] = {}  # The search for the shards of each group.
         self._rounds: dict[Gid, asyncio.Task[None]] = {}  # The last round of each search.
+        self._connection_checks: dict[tuple[Dialer, str], asyncio.TimerHandle] = {}  # By dialer and address.
         self._timer: asyncio.TimerHandle | None = None  # It starts the next periodic refresh.
         self.error: Exception | None = None  # The error of the last refresh, if it failed.
 
@@ -349,6 +356,33 @@ class Router:
             shard: hint for shard, hint in self._redirects.items() if hint != gid or shard in self._found
         }
 
+    # ---- Connections that hang
+
+    def check_connection_later(self, gid: Gid, address: str, dialer: Dialer | None = None) -> None:
+        """Record that a call to a replica begins. `dialer` is by default that of the controllers' client."""
+        # Hot path: runs per frame.
+        link = dialer or self._controller.dialer, address
+        if link not in self._connection_checks:
+            self._connection_checks[link] = asyncio.get_running_loop().call_later(
+                CONNECTION_CHECK_SECONDS, self._check_connection, gid, *link
+            )
+
+    def _check_connection(self, gid: Gid, dialer: Dialer, address: str) -> None:
+        """Reroute the calls that wait for a connection if the map lacks their replica, or else refresh it.
+
+        A group that has left may still serve shards. The calls then return to it, and its dial has continued.
+        """
+        del self._connection_checks[dialer, address]
+        if self.config is None or not dialer.has_unsent(address):
+            return
+        if gid in self.config.groups and address in self.addresses(gid):
+            self.refresh()
+            self.check_connection_later(gid, address, dialer)
+        else:
+            self.drop_redirects_to(gid)
+            self.on_found(gid)  # Otherwise the queued operations would take the place of the withdrawn ones.
+            dialer.withdraw_unsent(address)
+
     # ---- Searching for shards
 
     def on_unavailable(self, gid: Gid, shards: Iterable[ShardId] = ()) -> None:
@@ -541,5 +575,5 @@ class Router:
         self._controller.prefetch(config.groups.values())
 
     async def close(self) -> None:
-        cancel(self._timer)
+        cancel(self._timer, *self._connection_checks.values())
         await cancel_and_wait(*self._rounds.values(), self._refreshing, self._renewing)

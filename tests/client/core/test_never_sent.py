@@ -157,8 +157,9 @@ def with_unresponsive_host(
                     else:
                         ask_alive(to, *arguments)
 
-                def withdraw_unsent(self, _: str) -> None:
-                    tcp.withdraw_unsent(address)
+                def withdraw_unsent(self, to: str) -> None:
+                    if to == "g:2":
+                        tcp.withdraw_unsent(address)
 
             dialer = MixedDialer()
             async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
@@ -198,6 +199,34 @@ async def test_unsent_writes_of_several_frames_all_have_a_known_outcome(
         await asyncio.sleep(0.002)
     errors = await asyncio.gather(*writes, return_exceptions=True)
     assert not any(isinstance(error, OutcomeUnknown) for error in errors), errors
+
+
+@with_unresponsive_host
+async def test_a_write_that_waits_at_a_previous_owner_has_a_known_outcome(
+    clerk: AsyncShardClerk, tcp: TcpDialer
+) -> None:
+    write = asyncio.ensure_future(clerk.put("x", "never", timeout=0.04))
+    await asyncio.sleep(0.01)
+    router = clerk._core._router
+    shard, _ = router.locate(b"x")
+    router._redirects[shard] = 1
+    with pytest.raises(DeadlineExceeded) as error:
+        await write
+    assert not isinstance(error.value, OutcomeUnknown)
+
+
+@with_unresponsive_host
+async def test_the_dialer_knows_whether_calls_wait_for_a_connection(
+    clerk: AsyncShardClerk, tcp: TcpDialer
+) -> None:
+    write = asyncio.ensure_future(clerk.put("x", "never", timeout=0.1))
+    await asyncio.sleep(0.01)
+    (address,) = tcp._connections
+    assert tcp.has_unsent(address)
+    await asyncio.gather(write, return_exceptions=True)
+    assert not tcp.has_unsent(address)
+    await tcp.close()
+    assert not tcp.has_unsent(address) and not tcp._connections
 
 
 @pytest.mark.parametrize("timeout", [0.01, 0.05, 0.1, 0.2, 0.21, 1.0])

@@ -136,6 +136,8 @@ class SimNetwork:
         # connection.
         self._serving: dict[int, tuple[asyncio.Task[None], str, str, Callable[[], None]]] = {}
         self._served = 0
+        # The calls that wait for a connection which `may_connect` denies, with their sources and targets.
+        self.unsent: dict[asyncio.Future[None], tuple[str, str]] = {}
 
     def note_arrival(self, what: str, source: str, target: str, payload: bytes) -> None:
         """`trace_hashes.py` wraps this method, because scenarios may replace the hook `on_arrival`."""
@@ -367,12 +369,24 @@ class SimNetwork:
             or (target, source) in self.blocked_links
         )
 
+    async def _dial_in_vain(self, source: str, target: str, seconds: float) -> None:
+        """Wait for a connection that never comes, until the time has passed or the call is withdrawn."""
+        loop = asyncio.get_running_loop()
+        ended = loop.create_future()
+        timer = loop.call_later(seconds, lambda: ended.done() or ended.set_result(None))
+        self.unsent[ended] = source, target
+        try:
+            await ended
+        finally:
+            timer.cancel()
+            del self.unsent[ended]
+
     async def call(self, source: str, target: str, method: str, payload: bytes, timeout: float) -> bytes:
         if len(payload) > MAX_PAYLOAD_BYTES:
             await asyncio.sleep(0)
             return reject_large_request(method, payload)
         if not self.may_connect(source, target):
-            await asyncio.sleep(min(timeout, SILENT_SECONDS))
+            await self._dial_in_vain(source, target, min(timeout, SILENT_SECONDS))
             raise Unreachable(f"{target}: the connection has timed out", was_sent=False)
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[bytes] = loop.create_future()
@@ -555,6 +569,14 @@ class SimDialer(Dialer):
         except OSError as error:  # This includes the timeout.
             raise Unreachable(f"{address}: cannot connect: {str(error) or NO_REPLY}", was_sent=False) from None
         return loop.time() - began
+
+    def has_unsent(self, address: str) -> bool:
+        return (self._address, address) in self._network.unsent.values()
+
+    def withdraw_unsent(self, address: str) -> None:
+        for ended, link in self._network.unsent.items():
+            if link == (self._address, address) and not ended.done():
+                ended.set_result(None)
 
     def rtt(self, address: str) -> float:
         return 2 * self._network.distance(self._address, address)
