@@ -139,15 +139,22 @@ def forbids_reservation(user: User, payload: bytes) -> bool:
         return False  # It reserves nothing: it has no footprint, or the server will reject it.
 
 
+def range_of(kind: int, key: bytes, value: bytes) -> tuple[bytes, bytes] | None:
+    """The start and the end of a scan, a count or a range delete, or else None. Raises MalformedFrame."""
+    if kind == SCAN_OP:
+        return key, frames.unpack_scan(value)[0]
+    if kind in (RANGE, DELETE_RANGE):
+        return key, unpack_range(value)[0]
+    if kind == RANGE_BACK:
+        return unpack_range(value)[0], key
+    return None
+
+
 def forbids(user: User, kind: int, key: bytes, value: bytes) -> bool:
     """Whether an operation touches a key outside the user's prefixes."""
     try:
-        if kind == SCAN_OP:
-            return not user.may_scan(key, frames.unpack_scan(value)[0])
-        if kind in (RANGE, DELETE_RANGE):
-            return not user.may_scan(key, unpack_range(value)[0])
-        if kind == RANGE_BACK:
-            return not user.may_scan(unpack_range(value)[0], key)
+        if (span := range_of(kind, key, value)) is not None:
+            return not user.may_scan(*span)
         if kind == SETTLE and value[:1] in DECISIONS:
             # The user was allowed to prepare these writes, and their keys must not stay locked.
             return False

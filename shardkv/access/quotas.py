@@ -3,8 +3,8 @@
 If a user's quota is used up, the whole frame is rejected before it is parsed. If a prefix's quota is used up,
 only the operations with that prefix are rejected, by overwriting their kinds (see `frames.busy_kind`). All
 operations on one key in a frame are rejected or accepted together, so that no write overtakes another. A
-transaction counts for each prefix that it touches. Lock renewals count, but are never rejected. Rejected
-operations do not count. Without quotas, a frame costs almost nothing here.
+transaction counts for each prefix that it touches, and a range for each that it overlaps. Lock renewals count,
+but are never rejected. Rejected operations do not count. Without quotas, a frame costs almost nothing here.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from shardkv.access.payloads import range_of
 from shardkv.access.throttling import RecentThrottling
 from shardkv.shardctrler.access.accounts import Accounts, Role
 from shardkv.shardctrler.access.quotas import Quota
@@ -175,6 +176,18 @@ class QuotaEnforcer:
         if limit is not None:
             limit.take(0, size, self._clock())
 
+    def keys_of(self, kind: int, key: bytes, value: bytes) -> list[bytes]:  # Hot path: runs per operation.
+        """The keys by whose prefixes an operation without a body is charged."""
+        try:
+            span = range_of(kind, key, value)
+        except frames.MalformedFrame:
+            return [key]  # The server will reject it.
+        return [key] if span is None else self._keys_of_range(*span)
+
+    def _keys_of_range(self, start: bytes, end: bytes) -> list[bytes]:
+        """A range's start, and the prefixes with quotas that begin inside it. An empty `end` is unbounded."""
+        return [start, *[prefix for prefix in self._any_prefix if start < prefix and (prefix < end or not end)]]
+
     def mark_over_quota(
         self, user: str, address: str, method: str, payload: bytes
     ) -> bytes:  # Hot path: runs per frame.
@@ -194,7 +207,7 @@ class QuotaEnforcer:
             if kind == frames.SETTLE:
                 # The transaction was charged before, and its keys stay locked until it is resolved.
                 return kind
-            keys = keys_in_body(kind, value) if kind in KINDS_WITH_BODY else [key]
+            keys = keys_in_body(kind, value) if kind in KINDS_WITH_BODY else self.keys_of(kind, key, value)
             if kind >= frames.FIRST_BUSY:
                 return kind  # The operation is marked already.
             if not blocked_keys and not any(each.startswith(any_prefix) for each in keys):
@@ -204,7 +217,7 @@ class QuotaEnforcer:
             if not wait:
                 return kind
             rejected += 1
-            if kind in frames.TRANSACTIONS:
+            if kind in frames.TRANSACTIONS or kind == frames.DELETE_RANGE:
                 # Its keys may have other prefixes too, and no later write to one of them may overtake it.
                 blocked_keys.update(dict.fromkeys(keys, wait))
             return frames.busy_kind(wait)
@@ -249,8 +262,8 @@ class QuotaEnforcer:
             return ""  # The server will reject it.
         if request.action in CLOSES:
             return ""
-        first_keys = [*request.keys, *[start for start, _ in request.spans]]
-        gets = [(frames.GET, [key]) for key in first_keys]
+        gets = [(frames.GET, [key]) for key in request.keys]
+        gets += [(frames.GET, self._keys_of_range(*span)) for span in request.spans]
         wait = self.charge_call(user, address, READ_FENCE, gets, len(payload))
         return busy_text("a quota is used up", wait) if wait else ""
 

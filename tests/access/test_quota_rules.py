@@ -122,6 +122,34 @@ def test_a_transaction_counts_for_each_prefix_that_it_touches_and_is_not_overtak
     )
 
 
+@pytest.mark.parametrize("kind", [frames.SCAN_OP, frames.RANGE, frames.RANGE_BACK, frames.DELETE_RANGE])
+@pytest.mark.parametrize(
+    ("start", "end", "overlaps"),
+    [
+        (b"a", b"", True),
+        (b"a", b"m/0", True),
+        (b"m/", b"m0", True),
+        (b"m/5", b"z", True),
+        (b"a", b"m/", False),
+        (b"m0", b"", False),
+    ],
+)
+def test_a_range_counts_for_each_prefix_that_it_overlaps(
+    accounts: Accounts, kind, start, end, overlaps
+) -> None:
+    current = change(accounts, prefix=b"m/", operations=1)
+    enforcer = QuotaEnforcer(lambda: current, NoAudit(), Clock())
+    key, bound = (end, start) if kind == frames.RANGE_BACK else (start, end)
+    value = frames.pack_scan(bound, 10) if kind == frames.SCAN_OP else frames.pack_range(bound, 10)
+    # A put to the first key follows a range delete, and must not overtake it.
+    kinds = bytes([kind, PUT if kind == frames.DELETE_RANGE else kind])
+    section = frames.pack_section(1, b"s" * 16, 0, kinds, [1, 2], [key, key], [value, value])
+    sent = frames.pack_frame(frames.WRITE, 0, 1, [section], version=frames.VERSION)
+    for _ in range(3):
+        (marked,) = frames.unpack_sections(enforcer.mark_over_quota("", "?", "kv.write", sent))
+    assert [kind >= FIRST_BUSY for kind in marked.kinds] == [overlaps, overlaps]
+
+
 @given(st.floats(0, 1e6))
 def test_the_retry_delay_in_a_rejection_is_parsed_correctly(seconds: float) -> None:
     assert (
