@@ -78,7 +78,7 @@ class Done(_message.Message):
     def __init__(self, at_ms: _Optional[int] = ..., num: _Optional[int] = ..., shard: _Optional[int] = ..., other: _Optional[int] = ..., source: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., size: _Optional[int] = ..., wall_ms: _Optional[int] = ...) -> None: ...
 
 class LoadReport(_message.Message):
-    __slots__ = ("gid", "num", "window_ms", "settled", "low_on_space", "shards", "work", "size", "write_us", "late_us", "steady_ms", "term", "number", "partners", "waiting", "machine", "busy_percent", "processors", "disks", "restore_generation")
+    __slots__ = ("gid", "num", "window_ms", "settled", "low_on_space", "shards", "work", "size", "write_us", "late_us", "steady_ms", "term", "number", "partners", "waiting", "machine", "busy_percent", "processors", "disks", "restore_generation", "quorum_rtt_us")
     GID_FIELD_NUMBER: _ClassVar[int]
     NUM_FIELD_NUMBER: _ClassVar[int]
     WINDOW_MS_FIELD_NUMBER: _ClassVar[int]
@@ -99,6 +99,7 @@ class LoadReport(_message.Message):
     PROCESSORS_FIELD_NUMBER: _ClassVar[int]
     DISKS_FIELD_NUMBER: _ClassVar[int]
     RESTORE_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    QUORUM_RTT_US_FIELD_NUMBER: _ClassVar[int]
     gid: int
     num: int
     window_ms: int
@@ -119,7 +120,8 @@ class LoadReport(_message.Message):
     processors: int
     disks: _containers.RepeatedCompositeFieldContainer[ReplicaDisk]
     restore_generation: int
-    def __init__(self, gid: _Optional[int] = ..., num: _Optional[int] = ..., window_ms: _Optional[int] = ..., settled: bool = ..., low_on_space: bool = ..., shards: _Optional[_Iterable[_Union[ShardLoad, _Mapping]]] = ..., work: _Optional[int] = ..., size: _Optional[int] = ..., write_us: _Optional[int] = ..., late_us: _Optional[int] = ..., steady_ms: _Optional[int] = ..., term: _Optional[int] = ..., number: _Optional[int] = ..., partners: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[int]] = ..., machine: _Optional[int] = ..., busy_percent: _Optional[int] = ..., processors: _Optional[int] = ..., disks: _Optional[_Iterable[_Union[ReplicaDisk, _Mapping]]] = ..., restore_generation: _Optional[int] = ...) -> None: ...
+    quorum_rtt_us: int
+    def __init__(self, gid: _Optional[int] = ..., num: _Optional[int] = ..., window_ms: _Optional[int] = ..., settled: bool = ..., low_on_space: bool = ..., shards: _Optional[_Iterable[_Union[ShardLoad, _Mapping]]] = ..., work: _Optional[int] = ..., size: _Optional[int] = ..., write_us: _Optional[int] = ..., late_us: _Optional[int] = ..., steady_ms: _Optional[int] = ..., term: _Optional[int] = ..., number: _Optional[int] = ..., partners: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[int]] = ..., machine: _Optional[int] = ..., busy_percent: _Optional[int] = ..., processors: _Optional[int] = ..., disks: _Optional[_Iterable[_Union[ReplicaDisk, _Mapping]]] = ..., restore_generation: _Optional[int] = ..., quorum_rtt_us: _Optional[int] = ...) -> None: ...
 
 class ReplicaDisk(_message.Message):
     __slots__ = ("id", "total_bytes", "free_bytes", "reserve_bytes")

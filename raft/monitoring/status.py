@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
+from math import inf
 
 from shardkv.raft.protocol.handover import Reason
+from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.messages import NO_NODE, Index, NodeId, Term
 from shardkv.raft.protocol.state import Leader, followers_of
 from shardkv.raft.replica import Replica
@@ -115,6 +117,17 @@ def _catch_up_status(replica: Replica) -> dict[str, CatchUp]:
                 reason=peer.snapshot.lag_reason,
             )
     return found
+
+
+def quorum_rtt_seconds(replica: Replica) -> float:
+    """How much of a commit's latency is distance: the minimum RTT to a quorum that replies, or 0 if unknown."""
+    followers = followers_of(replica.core).items()
+    rtts = {node: peer.health.rtt.min_seconds for node, peer in followers if peer.health.is_reachable}
+    rtts[replica.id] = 0.0
+    for seconds in sorted(rtts.values()):
+        if seconds < inf and has_quorum(replica.membership, {node: rtts[node] <= seconds for node in rtts}):
+            return seconds
+    return 0.0
 
 
 def pace_status(replica: Replica) -> PaceStatus:

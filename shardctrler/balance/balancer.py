@@ -356,6 +356,7 @@ def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Wi
         low_on_space=report.low_on_space,
         at_ms=now_ms,
         write_seconds=report.write_us / 1e6,
+        quorum_rtt_seconds=report.quorum_rtt_us / 1e6,
         late_seconds=report.late_us / 1e6,
         term=report.term,
         number=report.number,

@@ -82,6 +82,7 @@ class Window:
     disks: tuple[Disk, ...] = ()  # The disks of the group's voters, as far as they are known.
     restore_generation: int = 0  # It grows when a restore of the group's shards ends.
     may_have_large_shard: bool = True  # If it is false, a decision need not search `shards` for one.
+    quorum_rtt_seconds: float = 0.0  # The part of `write_seconds` that is the distance between the replicas.
 
     @property
     def has_idle_processor(self) -> bool:

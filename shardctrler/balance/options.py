@@ -173,6 +173,8 @@ class BalancerOptions:
     slow_ratio: float = 3.0
     # A write latency below this is never slow.
     min_slow_seconds: float = 0.005
+    # A group's writes may take this multiple of the minimum RTT to its quorum longer, which allows for jitter.
+    distance_factor: float = 1.5
     # The load of a slow group is multiplied by this weight.
     slow_load_weight: float = 2.0
     # A group that was slow within this time gets no shards.

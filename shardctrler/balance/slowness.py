@@ -11,7 +11,8 @@ other groups, because no move helps if all groups are slow.
                 The group gives up one shard every half minute until it is faster. Then it gets none for half
                 an hour (`Cooldowns`).
 
-A single slow sync, a short compaction or a migration does not make a group very slow.
+A single slow sync, a short compaction or a migration does not make a group very slow. Nor is distance a fault:
+the limits for a group's writes rise with the RTT between its replicas.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ class Slowness:
     load_weights: Mapping[Gid, float]  # The factor by which each group's load is multiplied.
     recently_slow: frozenset[Gid]  # The groups that are slow, or were slow recently.
     very_slow: Mapping[Gid, str]  # The very slow groups, each with the reason for draining it.
-    slow_seconds: float = 0.0  # A window with slower writes than this is slow.
+    slow_seconds: float = 0.0  # A window with slower writes than this, apart from distance, is slow.
 
     def weight_in(self, gid: Gid, window: Window) -> float:
         """The group's load weight in an earlier window. A group that has just become slow had none then."""
-        was_slow = (total_write_seconds(window) or 0.0) > self.slow_seconds
+        was_slow = (total_write_seconds(window) or 0.0) > self.slow_seconds + _distance_seconds([window])
         return self.load_weights[gid] if was_slow else 1.0
 
 
@@ -55,13 +56,13 @@ def detect_slow_groups(
     weights = {}
     for gid, windows in newest.items():
         times = _latencies(windows, total_write_seconds)
-        weights[gid] = (
-            OPTIONS.slow_load_weight if len(times) == OPTIONS.decision_windows and min(times) > slow else 1.0
-        )
+        is_slow = len(times) == OPTIONS.decision_windows and min(times) > slow + _distance_seconds(windows)
+        weights[gid] = OPTIONS.slow_load_weight if is_slow else 1.0
     recently_slow = {
         gid
         for gid, windows in settled.items()
-        if max(_latencies(windows, total_write_seconds, now_ms - OPTIONS.slow_cooldown_ms), default=0.0) > slow
+        if max(_latencies(windows, total_write_seconds, now_ms - OPTIONS.slow_cooldown_ms), default=0.0)
+        > slow + _distance_seconds(windows)
     }
     very_slow = {}
     for measure, describe in (
@@ -69,10 +70,10 @@ def detect_slow_groups(
         (write_service_seconds, _describe_write_latency),
     ):
         normal = _median_group_latency(newest, measure)
+        limit = max(OPTIONS.min_very_slow_seconds, OPTIONS.very_slow_ratio * normal)
         for gid, windows in settled.items():
-            latency = _sustained_latency(
-                now_ms, windows, measure, max(OPTIONS.min_very_slow_seconds, OPTIONS.very_slow_ratio * normal)
-            )
+            distance = _distance_seconds(windows) if measure is write_service_seconds else 0.0
+            latency = _sustained_latency(now_ms, windows, measure, limit + distance)
             if latency and gid not in very_slow:
                 very_slow[gid] = f"group {gid} is slow: {describe(latency, normal)}"
     return Slowness(weights, frozenset(recently_slow | very_slow.keys()), very_slow, slow)
@@ -91,6 +92,11 @@ def write_service_seconds(window: Window) -> float | None:
 def scheduling_delay_seconds(window: Window) -> float | None:
     """The mean scheduling delay, or None if the group runs a version that does not report it."""
     return window.late_seconds or None
+
+
+def _distance_seconds(windows: Sequence[Window]) -> float:
+    """How much of a group's write latency the distance between its replicas may explain."""
+    return OPTIONS.distance_factor * max([window.quorum_rtt_seconds for window in windows], default=0.0)
 
 
 def _latencies(windows: Sequence[Window], measure: LatencyMetric, since_ms: int = 0) -> list[float]:

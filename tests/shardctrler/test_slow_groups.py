@@ -18,7 +18,9 @@ from shardkv.server.writes.backpressure import Outcome, WriteBacklog
 from shardkv.shardctrler.balance.balancer import operation_to_pb
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
 from shardkv.shardctrler.balance.modes import ON
+from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
+from shardkv.shardctrler.balance.slowness import detect_slow_groups
 from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.kv.frames import PUT, WRITE
@@ -68,6 +70,19 @@ def test_a_very_slow_group_gives_its_busiest_shard_to_the_least_busy_group() -> 
     assert (verdict.operation.kind, verdict.operation.shard, verdict.operation.to) == ("shed", 6, 1)
     assert verdict.operation.reason == "group 3 is slow: a write takes 500 ms there, and 2 ms elsewhere"
     assert operation_to_pb(verdict.operation, config.num).slow, "the controllers record the reason"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_slow", "is_drained"), [(0.2, False, False), (0.25, True, False), (0.5, True, True)]
+)
+def test_the_distance_between_its_replicas_does_not_make_a_group_slow(seconds, is_slow, is_drained) -> None:
+    config = groups()
+    distant = [replace(window, quorum_rtt_seconds=0.15) for window in reports(config, 3, [seconds] * 32)]
+    settled = {gid: reports(config, gid, [0.002] * 32) for gid in (1, 2)} | {3: distant}
+    newest = {gid: windows[-BALANCER_OPTIONS.decision_windows :] for gid, windows in settled.items()}
+    slowness = detect_slow_groups(START_MS, newest, settled)
+    assert (3 in slowness.recently_slow) == (slowness.weight_in(3, distant[0]) > 1) == is_slow
+    assert (slowness.load_weights[3] > 1, 3 in slowness.very_slow) == (is_slow, is_drained)
 
 
 def test_a_group_whose_process_gets_little_cpu_is_slow() -> None:
@@ -300,6 +315,22 @@ def test_a_slow_group_loses_its_shards_one_by_one(slow_down, why) -> None:
         await becomes_slow_and_recovers(world, slow_down, why)
 
     scenario()
+
+
+@pytest.mark.costly
+@in_world(groups=(1, 2), controllers=1, shards=4, auto=ON)
+async def test_a_group_with_distant_replicas_keeps_its_shards_until_its_disks_are_slow(world: World) -> None:
+    distant = {process.address for process in world.of(2)}
+    world.network.distance = lambda source, target: 0.075 if {source, target} <= distant else 0.0
+    await world.restart(await world.leader(2))  # The next leader measures the distance anew.
+    clerk, before = world.clerk(), await world.config()
+    await use(clerk, 70.0)
+    assert (await world.config()).num == before.num
+    for process in world.of(2):
+        process.disk.faults.sync_seconds = (0.3, 0.5)
+    await use(clerk, 45.0)
+    changes = await world.controller.changes(before.num, 0.0, 60.0)
+    assert changes and changes[0].reason.startswith("group 2 is slow: a write takes")
 
 
 @pytest.mark.costly

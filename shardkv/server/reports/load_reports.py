@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from shardkv.raft.errors import RaftError
+from shardkv.raft.monitoring.status import quorum_rtt_seconds
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS
@@ -379,6 +380,7 @@ class LoadReporter(Service):
         write_seconds = self.latency.write_seconds(now)
         if write_seconds:
             report.write_us = max(1, _microseconds(write_seconds))
+            report.quorum_rtt_us = _microseconds(quorum_rtt_seconds(self._replica))
         report.late_us = max(1, _microseconds(self.latency.lag_seconds(now)))
         if now - self._reported_at <= BALANCER_OPTIONS.unreachable_after_ms / 1000:
             report.steady_ms = round((now - self._steady_since) * 1000)

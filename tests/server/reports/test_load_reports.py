@@ -90,7 +90,7 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
         gid=1,
         now_ms=lambda: 0,
     )
-    replica = replica_double()
+    replica = replica_double(id=1, core=SimpleNamespace(role=None))
     controller: Any = None
     unscanned = mock.Mock(scanned_bytes=lambda shard: None)
     return (
