@@ -12,6 +12,7 @@ from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.transactions import Body
 from shardkv.wire.kv.turns import Outcome, pack_reply, unpack_request
+from shardkv.wire.rpc.interface import Dialer
 from tests.doubles import controller_double
 
 FREE = ok_reply(pack_reply(Outcome.FREE, 1))
@@ -33,7 +34,7 @@ class Leader:
 
     def __init__(self, replicas=("g:1",)):
         self.reply, self.requests, self.unfinished_writes = FREE, [], {}
-        self.router = Router(controller_double(last_address="c:1"))
+        self.router = Router(controller_double(last_address="c:1", dialer=Dialer()))
         self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, replicas)])
         self.router.learn_addresses(1, replicas)
         self.client = ReservationClient(
