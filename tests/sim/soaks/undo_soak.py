@@ -117,7 +117,8 @@ class Scenario:
 
         rivals_writes: dict[bytes, bytes | None] = {}
         undoing = self.undo(since, until, rivals_writes)
-        is_undone, *_ = await asyncio.gather(undoing, self.stop_a_group(), self.rival(rivals_writes))
+        trouble = rng.choice([self.stop_a_group, self.disturb])
+        is_undone, *_ = await asyncio.gather(undoing, trouble(), self.rival(rivals_writes))
         values = await clerk.multi_get(KEYS)
         assert {key: values[key] for key in rivals_writes} == rivals_writes, "a later write was replaced"
         if is_undone:
@@ -125,6 +126,9 @@ class Scenario:
             for key in set(KEYS) - rivals_writes.keys():
                 assert await clerk.ttl(key) > LONG_TTL / 2 and (await clerk.ttl(key) == inf) == (not ttls[key])
             self.counts["mistakes undone"] += 1
+            await self.stop_a_group()
+            if await self.undo(since, until, rivals_writes):
+                assert await clerk.multi_get(KEYS) == values, "a repetition has changed a key"
 
     async def make_mistake(self, clerk) -> None:
         rng, keys, writes = self.rng, self.rng.sample(KEYS, len(KEYS)), []
@@ -159,10 +163,7 @@ class Scenario:
                 self.counts["undos repeated"] += 1
 
     async def stop_a_group(self) -> None:
-        """The TTLs of its keys pause meanwhile. Half of the seeds move the shards instead."""
-        if self.rng.random() < 0.5:
-            await self.disturb()
-            return
+        """The TTLs of its keys pause meanwhile."""
         await asyncio.sleep(self.rng.uniform(0.3, 1.5))
         for process in self.world.of(self.rng.choice([1, 2])):
             self.world.kill(process)
