@@ -66,7 +66,6 @@ from shardkv.wire.kv.frames import (
     PUT,
     RANGE_BACK,
     SCAN_OP,
-    WITH_TTL,
     Limits,
     Status,
 )
@@ -87,7 +86,7 @@ from shardkv.wire.kv.transactions import (
     unpack_as_expected,
     without_ttl,
 )
-from shardkv.wire.kv.ttl import MIN_TTL_MS, pack_ttl, pack_with_ttl
+from shardkv.wire.kv.ttl import pack_ttl
 from shardkv.wire.util import backoff
 
 OVERLAP = (
@@ -257,12 +256,6 @@ def add_write(tx: AsyncTransactionBase, kind: int, argument: bytes, key: bytes) 
     tx._write(kind, argument, key)
 
 
-def put_keeping_ttl(tx: AsyncTransactionBase, key: bytes, value: bytes) -> None:
-    """Set `key` to `value` and leave its deadline unchanged. The transaction must have read the key's entry."""
-    tx._check_open()
-    tx._write(*tx._buffer.keeping_ttl(key, check_value(value, tx._limits)), key)
-
-
 class TransactionBase(AsyncTransactionBase):
     """Adds `tx[key]` and `key in tx` for the blocking clerk. These reads cannot be awaited."""
 
@@ -378,18 +371,6 @@ class TransactionBuffer:
             if kind != EXPIRE:
                 version = None  # Only the commit assigns the new value's version.
         return None if value is None else WireEntry(value, ttl_ms, is_lock, version=version)
-
-    def keeping_ttl(self, key: bytes, value: bytes) -> tuple[int, bytes]:
-        """Return the kind and argument of a put that leaves the key's deadline unchanged."""
-        assert not self.needs_entry(key), "the caller must read the entry first"
-        entry = self.entry(key)
-        read = self._entries.get(key)
-        if entry is None or entry.ttl_ms is None:
-            return PUT, value
-        if read is not None:
-            return PUT_KEEP_TTL, value
-        # The TTL is the transaction's own.
-        return WITH_TTL, pack_with_ttl(max(entry.ttl_ms, MIN_TTL_MS), PUT, value)
 
     def value(self, key: bytes) -> bytes | None:
         """Return the value as the transaction sees it.

@@ -8,7 +8,6 @@ import pytest
 
 from shardkv import Entry, TransactionConflict
 from shardkv.client.entries import to_entry
-from shardkv.client.txn.buffer import put_keeping_ttl
 from shardkv.state import commands
 from shardkv.state.txn.lock_table import deadline_range
 from shardkv.storage.memory import MemoryEngine
@@ -132,7 +131,7 @@ async def test_a_key_that_was_absent_between_two_reads_does_not_become_permanent
             await other.delete("k")
             await tx.get_entry("k")
             await other.put("k", "1", ttl=100)
-            put_keeping_ttl(tx, b"k", b"2")
+            tx.put("k", "2", keep_ttl=True)
     assert (await clerk.get_entry("k")).ttl is not None
 
 
@@ -177,7 +176,7 @@ def test_puts_that_keep_the_ttl_do_not_move_the_deadline(keys):
             entries = await tx.get_entries(keys)
             await asyncio.sleep(0.5)
             for key in keys if all(entries.values()) else ():
-                put_keeping_ttl(tx, key, b"new")
+                tx.put(key, "new", keep_ttl=True)
             return entries[LOW]
 
         values = set()

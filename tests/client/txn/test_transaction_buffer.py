@@ -88,20 +88,6 @@ def test_a_lock_stays_a_lock_only_if_nothing_but_its_deadline_moves(buffer, was_
 
 
 @pytest.mark.parametrize(
-    ("entry", "write"),
-    [
-        (None, (PUT, b"2")),
-        (WireEntry(b"1", None, stamp=STAMP), (PUT, b"2")),
-        (WireEntry(b"1", 5000, stamp=STAMP), (PUT_KEEP_TTL, b"2")),
-    ],
-    ids=["absent", "permanent", "expiring"],
-)
-def test_a_put_keeps_the_ttl_that_it_has_read(buffer, entry, write):
-    buffer.record_entry(b"k", entry)
-    assert buffer.keeping_ttl(b"k", b"2") == write
-
-
-@pytest.mark.parametrize(
     ("earlier", "ttl_ms"),
     [([], 9000), ([(EXPIRE, pack_ttl(5000))], 5000), ([(DELETE, b"")], None), ([(PUT, b"1")], None)],
 )
@@ -113,11 +99,6 @@ def test_puts_that_keep_the_ttl_replace_the_value_without_a_read(buffer, earlier
     assert buffer.needs_entry(b"k") == (ttl_ms is not None)
     buffer.record_entry(b"k", WireEntry(b"0", 9000))
     assert buffer.entry(b"k").ttl_ms == ttl_ms
-
-
-def test_a_put_keeps_a_ttl_that_the_transaction_has_set(buffer):
-    buffer.write(WITH_TTL, b"k", pack_with_ttl(5000, PUT, b"1"))
-    assert buffer.keeping_ttl(b"k", b"2") == (WITH_TTL, pack_with_ttl(5000, PUT, b"2"))
 
 
 @pytest.mark.parametrize("excess_bytes", [0, 1])

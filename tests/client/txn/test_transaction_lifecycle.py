@@ -18,7 +18,6 @@ from shardkv.client.errors import (
     TransactionTooLarge,
 )
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES, AtomicBuilder, check_body
-from shardkv.client.txn.buffer import put_keeping_ttl
 from shardkv.client.txn.interruptions import WaitGuard
 from shardkv.gateway.idempotent import transact
 from shardkv.wire.kv.frames import APPEND, PUT, Limits, Status
@@ -36,8 +35,6 @@ async def test_a_transaction_that_has_ended_accepts_no_write_or_lock(group, cler
         pass
     with pytest.raises(TransactionClosed):
         tx.put("k", "1")
-    with pytest.raises(TransactionClosed):
-        put_keeping_ttl(tx, b"k", b"1")
     with pytest.raises(TransactionClosed):
         tx.require(clerk.lock("lock"))
 
