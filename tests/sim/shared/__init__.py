@@ -23,6 +23,7 @@ records its calls as operations of that model.
     tenants.py            callers of those three whose users lose permissions
     observers.py          watches, mirrors and the change log, with `watched_copy.py` and `past_changes.py`
     running_ttls.py       checks that TTLs do not pause in a healthy cluster
+    dead_group.py         checks that the death of a group which pipelines only read locks no other key
 
     front_ends.py         the gRPC service and the proxies, without listeners
     logins.py             the dialers and clerks of the users

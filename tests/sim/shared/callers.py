@@ -42,6 +42,7 @@ class Callers:
         self._owner = OWNER if has_users else ANONYMOUS  # This user may do everything.
         self.copies: list[WatchedCopy] = []
         self._http = [SimHttpProxy(world, f"http-{number}:1") for number in (1, 2)]
+        self.idle_redis_doors: list[RedisDoor] = []
         self._repeaters: list[GrpcDoor] = []
         self._callers: list[asyncio.Task[None]] = []
         self._watchers: list[asyncio.Task[None]] = []
@@ -79,6 +80,7 @@ class Callers:
         proxies = [SimRedisProxy(self._world, f"redis-{number}:1", prefix="") for number in (1, 2)]
         for user in self._owner, self._owner, self._any_user():
             self._call(RedisDoor(self._run, "Redis", user, proxies).call_until_over())
+        self.idle_redis_doors = [RedisDoor(self._run, "Redis", self._owner, [proxy]) for proxy in proxies]
         self._start_tenant(RedisTenant, proxies)
 
     def _start_tenant(self, kind: type, front_end: object) -> None:

@@ -106,6 +106,7 @@ class RedisDoor(Door):
         return {
             self.pipeline: 10,
             self.batch: 3,
+            self.write_and_read: 2,
             self.crowd: 4,
             self.read_many: 3,
             self.write_many: 2.5,
@@ -191,6 +192,15 @@ class RedisDoor(Door):
             commands.append(
                 self._draw(("SET NX", "SET NX", "SETNX") if is_absent else ("SETEX", "PSETEX"), [key])
             )
+        await self._run_commands(commands)
+
+    async def write_and_read(self, written: Sequence[bytes] = (), read: Sequence[bytes] = ()) -> None:
+        """A mixed batch that writes some keys repeatedly, and only reads others, maybe in other groups."""
+        written, read = written or self.draws.keys(2), read or self.draws.keys(2)
+        commands = []
+        for _ in range(MIN_UNITS // 2 + 1):
+            commands.append(self._draw((*PUTS, *UPDATES), [self.rng.choice(written)]))
+            commands.append(self._draw(READS, [self.rng.choice(read)]))
         await self._run_commands(commands)
 
     async def crowd(self) -> None:

@@ -27,6 +27,7 @@ from tests.sim.shared import checker
 from tests.sim.shared.access import ANONYMOUS, access_control
 from tests.sim.shared.callers import Callers
 from tests.sim.shared.clerk_door import ClerkDoor
+from tests.sim.shared.dead_group import check_dead_group
 from tests.sim.shared.door import Run
 from tests.sim.shared.draws import KEYS, LOCK, LONG_TTL, PREFIX, Draws
 from tests.sim.shared.front_ends import simulated_time_of_day
@@ -187,6 +188,8 @@ async def _wait_for_expiry_and_watches(world: World, run: Run, callers: Callers)
     """Read all keys until none has a short TTL, and every watch has delivered every change."""
     auditor = ClerkDoor(run, "the auditor", ANONYMOUS, world.clerk())
     await check_running_ttls(world, auditor)
+    await check_dead_group(world, callers.idle_redis_doors, auditor)
+    await world.settle(SETTLE_SECONDS)
     deadline = loop.world_time() + CATCH_UP_SECONDS
     while True:
         await auditor.read_entries(KEYS)

@@ -19,6 +19,7 @@ from tests.check.sources import ROOT
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.shared.access import GUEST, READER, check_permissions
 from tests.sim.shared.checker import WrongReply, check
+from tests.sim.shared.dead_group import DEAD_GROUPS
 from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, History
 from tests.sim.shared.model import COUNTED, IMPOSSIBLE, Between, Not, Operation, Satisfying
 from tests.sim.shared.shared_commits import SHARED_COMMANDS
@@ -327,3 +328,4 @@ def test_a_seed_has_replies_through_every_door():
     assert all(counts[f"calls through {door}"] for door in doors)
     assert counts["watched changes"] and counts["reads of a mirror"] and counts["late repetitions"]
     assert counts["checks of running TTLs"] and counts[SHARED_COMMANDS] and counts["reused identities"]
+    assert counts[DEAD_GROUPS]
