@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import ceil
 
-from shardkv.raft.replica import Replica, last_log_index
+from shardkv.raft.replica import Replica, is_current_leader, last_log_index
 from shardkv.server.contention.fence_holds import FenceHolds
 from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.service import CallHandler, Service
@@ -145,9 +145,9 @@ class ReadFenceService(Service):
     async def _close(self, request: FenceRequest, ranges: KeyRanges) -> Outcome:
         """Check the keys in a state that has every write which was acknowledged before this call."""
         replica, term = self._replica, self._replica.term
-        # A leader that has applied its whole log checks first, and proves afterwards that it was
+        # A leader that has applied all that it has committed checks first, and proves afterwards that it was
         # still leading. So the writers need not wait for the round of heartbeats.
-        is_current = self._machine.applied.index == last_log_index(replica)
+        is_current = is_current_leader(replica)
         try:
             if not is_current:
                 await replica.read_barrier()
