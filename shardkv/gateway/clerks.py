@@ -197,6 +197,13 @@ class Gateway:
             except TransactionConflict as error:
                 raise CallFailed(ErrorCode.LOCKED, f"its keys kept changing: {error}") from error
 
+    async def read_small(self, keys: list[bytes], timeout: float) -> dict[bytes, bytes | None] | None:
+        """Like `read_atomic`, but it returns None unless the values are small and there is a read fence."""
+        with as_call_failed(), self._pool.use(_login_of(PRINCIPAL.get())) as clerk:
+            internals = ClerkInternals(clerk)
+            found = await internals.read_shared(set(keys), internals.deadline(_checked(timeout)))
+            return None if found is None else {key: found[key] for key in keys}
+
     async def compare(self, body: Body, timeout: float) -> tuple[int, bytes]:
         """Check the expectations of a body without writes, for the current caller. Raises CallFailed."""
         with as_call_failed(), self._pool.use(_login_of(PRINCIPAL.get())) as clerk:

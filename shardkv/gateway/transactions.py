@@ -147,8 +147,7 @@ class Transaction:
                 return await self._retry(self._attempt_without_reads, dict(self.body.expected))
         if not self.body.writes:
             # A read-only transaction commits nothing, so its reads themselves must be atomic.
-            values = await self._read()
-            values = await self._read_at_one_moment(values)
+            values = await self._read_small() or await self._read_at_one_moment(await self._read())
             verdict, details = self._evaluate(values)
             return self._reply_from(verdict, details)
         return await self._retry(self._attempt_with_reads, self._keys_to_read())
@@ -341,6 +340,13 @@ class Transaction:
             operation.check()
             values[operation.key] = operation.result if operation.status == Status.OK else None
         return values
+
+    async def _read_small(self) -> Values | None:
+        """Read several keys atomically without `_read`, if their values are small and nothing else counts."""
+        keys = self._keys_to_read()
+        if len(keys) < 2 or conditions_of(self.body).expected:
+            return None
+        return await self.gateway.read_small(keys, self.call.remaining)
 
     async def _read_at_one_moment(self, values: Values) -> Values:
         """Read the keys again, atomically. `_read` has shown that their values fit into memory.

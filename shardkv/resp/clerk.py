@@ -39,6 +39,7 @@ from shardkv.client.snapshots.calls import NO_SNAPSHOT
 from shardkv.client.snapshots.handle import ranges_of_keys
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
+from shardkv.client.txn.read_fences import ReadSet, Values
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked
 from shardkv.resp.commands.keyspace import RangeWork
@@ -62,7 +63,7 @@ from shardkv.resp.work import (
     was_done,
 )
 from shardkv.wire.kv.entries import FOR_WATCH, WireEntry, split_position, unpack_entry
-from shardkv.wire.kv.frames import DELETE, GET, PUT, TTL, Status
+from shardkv.wire.kv.frames import DELETE, GET, PUT, SLICE_PAIRS, TTL, Status
 from shardkv.wire.kv.separate_writes import ALONE, strip_marks
 from shardkv.wire.kv.transactions import (
     COUNTED_DELETE,
@@ -571,17 +572,40 @@ class ProxyClerk(LoginClerk):
     async def _probe_atomically(self, probes: Sequence[Step]) -> list[Reply]:
         """Find out which keys existed at one instant.
 
-        Validation needs the values. If those are too large for a command, each reply is from its own instant.
+        Without a read fence, validation needs the values. If those are too large for a command, each reply is
+        then from its own instant.
         """
         replies, is_one_instant = await self._read_each(probes)
         if not is_one_instant:
             with suppress(ReadTooLarge):
                 found = await self._get_atomically([get(step[1], was_done) for step in probes])
                 return list(map(_reply_for_existence, probes, found))
+            return await self._read_under_fence(probes) or replies
         return replies
 
     async def _get_atomically(self, gets: Sequence[Step]) -> list[Reply]:
-        """Read the values of one instant: optimistically, or from a snapshot if they keep changing."""
+        """Read the values of one instant: in one frame if that shows one, and otherwise under a read fence."""
+        keys = {step[1] for step in gets}
+        if len(gets) < SLICE_PAIRS and len(self.groups_of(keys)) == 1:
+            replies, is_one_instant = await self._read_each(gets)
+            if is_one_instant:
+                return replies
+        values = await self._internals.read_shared(keys, self._internals.deadline(self.time_left()))
+        if values is None:
+            return await self._read_under_fence(gets) or await self._get_unfenced(gets)
+        with (budget := ReadBudget()):  # A command may repeat a key any number of times.
+            budget.add(sum(len(values[step[1]] or b"") for step in gets))
+            budget.check()
+        return _replies_for(gets, values)
+
+    async def _read_under_fence(self, reads: Sequence[Step]) -> list[Reply] | None:
+        """Do the reads at one instant, or return None if there is no read fence."""
+        read_set, deadline = ReadSet({step[1] for step in reads}), self._internals.deadline(self.time_left())
+        result = await self._internals.read_fenced(read_set, partial(self._read_each, reads), deadline)
+        return None if result is None else result[0]
+
+    async def _get_unfenced(self, gets: Sequence[Step]) -> list[Reply]:
+        """Read the values of one instant optimistically, or from a snapshot if they keep changing."""
         keys, deadline = [step[1] for step in gets], self._internals.deadline(self.time_left())
         for _ in range(OPTIMISTIC_READS):
             values, is_one_instant = await self._read_each([get(key) for key in keys])
@@ -595,10 +619,7 @@ class ProxyClerk(LoginClerk):
                 found = await self._get_from_snapshot(keys, deadline)
             except NO_SNAPSHOT:
                 return await self._get_in_transaction(gets)
-        return [
-            to_reply(Status.NOT_FOUND if found[key] is None else Status.OK, found[key] or b"")
-            for _, key, _, _, to_reply in gets
-        ]
+        return _replies_for(gets, found)
 
     async def _get_from_snapshot(self, keys: list[bytes], deadline: float) -> dict[bytes, bytes | None]:
         found, budget = dict[bytes, bytes | None](), ReadBudget()
@@ -638,6 +659,13 @@ class ProxyClerk(LoginClerk):
 
 def _cut(positions: Sequence[int], size: int) -> list[Sequence[int]]:
     return [positions[start : start + size] for start in range(0, len(positions), size)]
+
+
+def _replies_for(gets: Sequence[Step], values: Values) -> list[Reply]:
+    return [
+        to_reply(Status.NOT_FOUND if values[key] is None else Status.OK, values[key] or b"")
+        for _, key, _, _, to_reply in gets
+    ]
 
 
 def _reply_for_existence(step: Step, exists: Reply) -> Reply:

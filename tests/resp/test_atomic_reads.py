@@ -16,6 +16,7 @@ from shardkv.server.reads.reader import Reader
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
+from tests.client.txn.fencing import without_read_fences
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import SimulatedProxy
@@ -149,6 +150,7 @@ async def test_exists_works_on_values_that_are_too_large_to_validate(world):
 @without_snapshots
 @in_world(shards=1, controllers=1, replicas=1)
 async def test_reads_never_see_half_of_a_write_in_groups_without_snapshots(world):
+    without_read_fences(world)
     await spread(world)
     writer, reader = (SimulatedProxy(world).connect() for _ in range(2))
     numbers = count()
@@ -167,6 +169,7 @@ async def test_reads_never_see_half_of_a_write_in_groups_without_snapshots(world
 
 @in_world(shards=1, controllers=1, replicas=1)
 async def test_a_read_whose_validation_gets_no_reply_is_not_an_unknown_write(world):
+    without_read_fences(world)
     await spread(world)
     client = SimulatedProxy(world).connect()
     with (
@@ -181,6 +184,7 @@ async def test_a_read_whose_validation_gets_no_reply_is_not_an_unknown_write(wor
 
 @in_world(shards=1, controllers=1, replicas=1)
 async def test_a_read_that_loses_or_gets_no_snapshot_uses_a_transaction(world):
+    without_read_fences(world)
     await spread(world)
     client = SimulatedProxy(world).connect()
     await client("MSET", "a", 1, "z", 2)
@@ -195,6 +199,7 @@ async def test_a_read_that_loses_or_gets_no_snapshot_uses_a_transaction(world):
 
 @in_world(shards=1, controllers=1, replicas=1)
 async def test_exists_fails_if_the_reads_of_others_leave_no_memory_to_validate_it(world):
+    without_read_fences(world)
     await spread(world)
     client = SimulatedProxy(world).connect()
     await client("MSET", "a", bytes(SMALL_BYTES + 1), "b", 1, "z", 1)
@@ -209,6 +214,7 @@ async def test_exists_fails_if_the_reads_of_others_leave_no_memory_to_validate_i
 @without_snapshots
 @in_world(shards=1, controllers=1, replicas=1)
 async def test_a_reader_that_gets_no_snapshot_is_denied_only_if_it_may_not_read(world):
+    without_read_fences(world)
     await spread(world)
     client = SimulatedProxy(world).connect()
     call, denied = world.network.call, {"kv.write"}
@@ -223,3 +229,15 @@ async def test_a_reader_that_gets_no_snapshot_is_denied_only_if_it_may_not_read(
         assert str(await client(command, "a", "z")).startswith("-OOM")
     denied.add("kv.read")
     assert str(await client("MGET", "a", "z")).startswith("-NOAUTH")
+
+
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_keys_of_two_groups_are_read_under_one_read_fence_and_within_the_budget(world):
+    await spread(world)
+    client = SimulatedProxy(world).connect()
+    await client("MSET", "a", bytes(20), "z", "")
+    with mock.patch.object(Reader, "read") as read:
+        assert await client("MGET", "a", "z", "absent", "a") == [bytes(20), b"", None, bytes(20)]
+    read.assert_not_called()
+    with mock.patch.object(ReadBudget, "__init__", partialmethod(ReadBudget.__init__, 50)):
+        assert str(await client("MGET", "a", "a", "a", "z")).startswith("-")
