@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 V = TypeVar("V")
-# Earlier versions cannot report the fields that a model ignores.
-MIN_PYDANTIC = (2, 12)
+# Earlier versions ignore `by_name` inside a deque or a wrap validator, and so misread a model with aliases.
+MIN_PYDANTIC = (2, 14)
 UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")  # The second is a dataclass's.
 
 

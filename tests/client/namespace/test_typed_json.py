@@ -373,23 +373,21 @@ def test_every_read_returns_the_type_or_names_the_key_that_does_not_fit(shardkv_
 
 
 def test_a_missing_or_old_pydantic_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pydantic, "VERSION", "2.12.0")
+    monkeypatch.setattr(pydantic, "VERSION", "2.14.0")
     TypedJson(Item)
-    monkeypatch.setattr(pydantic, "VERSION", "2.10.6")
-    with pytest.raises(ImportError, match=r"newer pydantic than 2\.10\.6: .*\[pydantic\]"):
+    monkeypatch.setattr(pydantic, "VERSION", "2.13.1")
+    with pytest.raises(ImportError, match=r"newer pydantic than 2\.13\.1: .*\[pydantic\]"):
         TypedJson(Item)
     monkeypatch.setitem(sys.modules, "pydantic", None)
     with pytest.raises(ModuleNotFoundError, match=r"needs the package pydantic: .*\[pydantic\]"):
         TypedJson(Item)
 
 
-def test_a_model_that_validates_by_name_is_stored_inside_a_deque_or_a_wrap_validator() -> None:
-    """Before pydantic 2.14, these two ignore the codec's `by_name`, so docs/client.md advises this setting."""
-
-    class Note(BaseModel, validate_by_name=True):
+def test_a_model_with_aliases_is_stored_inside_a_deque_or_a_wrap_validator() -> None:
+    class Note(BaseModel):
         made_on: int = Field(alias="madeOn")
 
-    note = Note(made_on=1)
+    note = Note(madeOn=1)
     wrapped = Annotated[Note, WrapValidator(lambda value, handler: handler(value))]
     for value_type, value in [(deque[Note], deque([note])), (wrapped, note)]:
         codec = TypedJson(value_type)
