@@ -30,16 +30,6 @@ class Cell(NamedTuple):
     keys: str
     callers: int
 
-    @property
-    def has_competing_retries(self) -> bool:
-        """Whether the callers retry on one key until they win, in a way that no server can queue.
-
-        Some callers then starve, and the wasted attempts grow with the callers. A crowd's WATCH loops collapse
-        on Redis too. Its polls for a lock do not, but they saturate the proxy's event loop, as that many PINGs
-        would. The holder's release then waits behind the polls of all other connections.
-        """
-        return self.pattern in ("transaction", "lock") and self.front_end == REDIS and self.keys == "one"
-
     def __str__(self) -> str:
         return f"{self.pattern}, {self.front_end}, keys: {self.keys}, callers: {self.callers:,}"
 

@@ -23,7 +23,6 @@ from bench.command import Command, seconds
 from bench.patterns.cells import CLERK, KEY_COUNTS, Cell, Result
 
 MIN_WARM_UP_SECONDS = 0.2
-STARVING_WARM_UP_SECONDS = 0.5  # Where some callers starve anyway, the warm-up does not wait for them.
 # Replies arrive in batches, up to a warm-up apart. So the count lasts for several warm-ups, within a limit.
 WARM_UPS_PER_COUNT = 3
 MAX_COUNT_SECONDS = 3.0
@@ -32,8 +31,8 @@ BACKOFF_SECONDS = 0.1  # A caller waits this long after a failure, so that quick
 Operation = Callable[[str], Awaitable[None]]
 
 
-def max_warm_up_seconds(cell: Cell, timeout: float) -> float:
-    return STARVING_WARM_UP_SECONDS if cell.has_competing_retries else 1.25 * timeout
+def max_warm_up_seconds(timeout: float) -> float:
+    return 1.25 * timeout
 
 
 class Callers:
@@ -107,7 +106,7 @@ async def measure(cell: Cell, address: str, min_seconds: float, timeout: float) 
         operations = await redis_callers.connect(address, cell.pattern, keys, cell.callers)
         callers = Callers(operations, keys, redis_callers.FAILURE)
     gc.freeze()
-    return await callers.measure(min_seconds, max_warm_up_seconds(cell, timeout))
+    return await callers.measure(min_seconds, max_warm_up_seconds(timeout))
 
 
 def main() -> None:

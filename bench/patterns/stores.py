@@ -39,7 +39,7 @@ class Settings(NamedTuple):
 def run_load(code: Path, cell: Cell, address: str, settings: Settings) -> Result | None:
     """Run the load process with the code in `code`. Returns None if it crashes or hangs."""
     arguments = [json.dumps(cell), address, str(settings.seconds), str(settings.timeout)]
-    max_seconds = max_warm_up_seconds(cell, settings.timeout) + max(settings.seconds, MAX_COUNT_SECONDS)
+    max_seconds = max_warm_up_seconds(settings.timeout) + max(settings.seconds, MAX_COUNT_SECONDS)
     try:
         done = subprocess.run(
             [sys.executable, "-m", "bench.patterns.load", *arguments],

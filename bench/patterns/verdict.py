@@ -52,8 +52,6 @@ def comparisons(results: Results, store: str, baseline: str) -> Iterator[Compari
 
 def _peak_with_fewer_callers(results: Results, subject: Measurement) -> Measurement | None:
     cell = subject.cell
-    if cell.has_competing_retries:
-        return None
     rates = {
         other: result.per_second
         for other, result in results.items()

@@ -46,9 +46,11 @@ from shardkv.resp.commands.keyspace import RangeWork
 from shardkv.resp.deadlines import SHORT_WAIT_SHARE, Deadline, Groups
 from shardkv.resp.dispatch import Work
 from shardkv.resp.key_queues import MAX_SHARED_KEYS, KeyQueues
+from shardkv.resp.lock_polls import LockPolls
 from shardkv.resp.read_budget import Read, ReadBatch, ReadBudget, ReadTooLarge, saw_one_instant
 from shardkv.resp.replies import CommandError, Reply
 from shardkv.resp.transaction import BufferedExecutor, Expected, Footprint, ProxyTransaction, footprint_of
+from shardkv.resp.watch_turns import Lines
 from shardkv.resp.work import (
     AtomicWork,
     MultiKeyWork,
@@ -98,6 +100,8 @@ class ProxyClerk(LoginClerk):
         super().__init__(*arguments, **options)
         self._internals = ClerkInternals(self)
         self._queues = KeyQueues(self)
+        self.watch_lines: Lines = {}
+        self.lock_polls = LockPolls()
         self.blocked_keys = BlockedKeys(lambda body: self._internals.transact(body, self.timeout))
         self.batched_commands = 0  # The commands in the running mixed batches of all connections.
         self._merges_until = -inf

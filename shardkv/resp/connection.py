@@ -35,6 +35,7 @@ from shardkv.client.errors import (
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.deadlines import NO_GROUPS, Backlog, Deadline, Groups
 from shardkv.resp.dispatch import COMMANDS, Work, work_of
+from shardkv.resp.lock_polls import DELAY_SHARE
 from shardkv.resp.mixed_batch import MAX_COMMANDS, MIN_GAIN, MIN_UNITS, MixedBatches, Unit
 from shardkv.resp.parser import Command, Parser, ProtocolError, is_watch
 from shardkv.resp.pipeline import MAX_STEPS, Outcome, Run
@@ -42,6 +43,7 @@ from shardkv.resp.replies import CommandError, Reply, encode, error_reply
 from shardkv.resp.session import AFTER_MULTI, Session, SessionHost
 from shardkv.resp.stopping import INTERRUPTED, QUIET_SECONDS, STOPPING, ReplyHold, Stage
 from shardkv.resp.work import MultiKeyWork, Step, TransactionalWork, value_or_nil
+from shardkv.wire.kv.frames import Status
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.util.platform import enable_keepalive
 from shardkv.wire.util.text import format_mib
@@ -71,6 +73,7 @@ KEEPALIVE_SECONDS = 120  # Load balancers drop a silent connection after as litt
 # These words of an HTTP request abort the connection. Otherwise a web page could make a browser send commands
 # to a proxy on the browser's machine.
 HTTP_WORDS = (b"POST", b"HOST:")
+CAS_FAILED = int(Status.CAS_FAILED)  # Looking up a member of an enum is slow for the hot path.
 
 
 class Connection(asyncio.Protocol):
@@ -104,6 +107,7 @@ class Connection(asyncio.Protocol):
         # At most one of these two is in flight.
         self._step: Step | None = None
         self._task: asyncio.Task[None] | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None  # It delays the reply to `_step`, which has failed.
         self._is_reading, self._is_client_slow = True, False
         self._has_ended = self._is_closed = False
         self._has_given_up = False  # See `GIVE_UP_SECONDS`.
@@ -130,6 +134,8 @@ class Connection(asyncio.Protocol):
                 arrived_at -= self._session.clerk.timeout  # The data may have waited that long in the socket.
             self._input.append((data, arrived_at))
             self._input_bytes += len(data)
+            if self._poll_timer is not None:  # Callers may share the connection, and one may release the lock.
+                self._end_poll()
             self._advance()
 
     def eof_received(self) -> bool:
@@ -139,6 +145,7 @@ class Connection(asyncio.Protocol):
         return self._transport.get_extra_info("ssl_object") is None
 
     def _end_input(self, is_clean: bool) -> None:
+        self._end_poll()
         self._has_ended = True
         self._has_given_up = self._loop.time() - self._received_at > GIVE_UP_SECONDS
         self._must_finish = is_clean or not self._has_given_up
@@ -190,6 +197,7 @@ class Connection(asyncio.Protocol):
 
     def stop(self, stage: Stage) -> None:
         """Work towards closing the connection. The proxy calls this repeatedly, because it depends on times."""
+        self._end_poll()
         if self._stage is Stage.SERVING:
             self._hold = ReplyHold(self._loop.time())
         self._stage, self._is_rejecting = stage, stage >= Stage.REJECTING
@@ -593,7 +601,23 @@ class Connection(asyncio.Protocol):
 
     def set_result(self, result: tuple[int, bytes], /) -> None:  # Hot path: runs per command.
         assert self._step is not None
-        self._end_step(self._step, self._step[4](*result))
+        step, clerk = self._step, self._session.clerk
+        if clerk is not None and result[0] == CAS_FAILED:
+            max_seconds = min(DELAY_SHARE * clerk.timeout, self._deadline - self._loop.time())
+            delay = clerk.lock_polls.on_failure(step[1], step[2], self._loop.time(), max_seconds)
+            if delay > 0 and not (self._stage or self._has_ended or self._has_waiting_commands()):
+                self._poll_timer = self._loop.call_later(delay, self._end_poll)
+                return
+        elif clerk is not None and clerk.lock_polls.crowds:
+            clerk.lock_polls.on_success(step[1], step[2])
+        self._end_step(step, step[4](*result))
+
+    def _end_poll(self) -> None:
+        """Reply to the failed SET with NX that `lock_polls.py` has delayed, if there is one."""
+        if self._poll_timer is not None and self._step is not None:
+            self._poll_timer.cancel()
+            self._poll_timer = None
+            self._end_step(self._step, self._step[4](CAS_FAILED, b""))
 
     def set_exception(self, exception: Exception, /) -> None:
         assert self._step is not None

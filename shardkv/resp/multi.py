@@ -125,13 +125,19 @@ class MultiQueue:
         """The keys of the queued commands. Raises CommandError."""
         return footprint_of(self._works()).keys
 
-    async def execute(self, clerk: ProxyClerk, watched: Expected, version: int) -> Reply:
+    def written_keys(self) -> set[bytes]:
+        """The keys that the queued commands may write. Raises CommandError."""
+        return footprint_of(self._works()).written
+
+    async def execute(self, clerk: ProxyClerk, watched: Expected | None, version: int) -> Reply:
         """Return the replies of all commands, or a null array if a watched key has changed.
 
-        Raises CommandError or ShardKVError.
+        `watched` is None if that is known already. Raises CommandError or ShardKVError.
         """
         if self._has_failed:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+        if watched is None:
+            return await self._reply_after_change(clerk, version)
         try:
             works = self._works()
             replies = await clerk.atomically(

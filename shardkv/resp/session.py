@@ -5,7 +5,9 @@ A client may use the cluster once it has logged in, or at once if the cluster ne
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Protocol
 
 from shardkv.client.errors import ShardKVError
@@ -21,8 +23,18 @@ from shardkv.resp.dispatch import ANY_NUMBER, COMMANDS, WRITES, Work, work_of
 from shardkv.resp.info import REDIS_VERSION, Statistics, format_info
 from shardkv.resp.multi import STRING_OVERHEAD_BYTES, MultiQueue
 from shardkv.resp.parser import Command
-from shardkv.resp.replies import OK, PONG, SYNTAX_ERROR, CommandError, Reply, SimpleString, verbatim
+from shardkv.resp.replies import (
+    NULL_ARRAYS,
+    OK,
+    PONG,
+    SYNTAX_ERROR,
+    CommandError,
+    Reply,
+    SimpleString,
+    verbatim,
+)
 from shardkv.resp.transaction import footprint_of
+from shardkv.resp.watch_turns import WatchTurns
 from shardkv.resp.watched_keys import WatchedKeys
 from shardkv.shardctrler.shard_map import NO_GROUP
 from shardkv.wire.kv.frames import parse_number
@@ -79,6 +91,7 @@ class Session:
         self.queue: MultiQueue | None = None  # It is set between MULTI and EXEC.
         self.watched = WatchedKeys()
         self._watched_bytes = 0
+        self._turns = WatchTurns()
         self.has_login = self.has_failed_login = False
         self._name = b""
         # The clerk that has had a write of unknown outcome. No other would keep later commands behind that.
@@ -91,6 +104,7 @@ class Session:
 
     def _forget_watches(self) -> None:
         self.watched, self._watched_bytes = WatchedKeys(), 0
+        self._turns.end()
 
     def _end_transaction(self) -> None:
         self.queue = None
@@ -139,6 +153,7 @@ class Session:
         self._proxy.audit.on_denied(self._inbound, user, "command", reason)
 
     def log_out(self) -> None:
+        self._turns.end()
         if self.clerk is not None:
             self._proxy.release_clerk(self.clerk)
             self.clerk = None
@@ -348,7 +363,12 @@ class Session:
         try:
             clerk = self._require_clerk()
             await self.check_permission(clerk, self.queue.commands())
-            return await self.queue.execute(clerk, self.watched.expected, self.version)
+            expected = None if self.watched.has_changed else self.watched.expected
+            reply = await self.queue.execute(clerk, expected, self.version)
+            if expected and (self._turns.has_turn or reply is NULL_ARRAYS[self.version]):
+                with suppress(CommandError):  # It must not replace the reply of a commit.
+                    self._turns.on_exec(self.watched.keys & self.queue.written_keys())
+            return reply
         finally:
             self._end_transaction()
 
@@ -365,9 +385,18 @@ class Session:
         new = [key for key in keys if key not in self.watched.keys]
         if len(new) + len(self.watched.keys) > MAX_WATCHED:
             raise CommandError(f"ERR at most {MAX_WATCHED} keys can be watched")
-        entries = await self._require_clerk().read_watched(new)
-        for key, (entry, position) in entries.items():
-            self.watched.add(key, entry, position)
+        clerk, watched = self._require_clerk(), self.watched
+        if watched.has_changed or not await self._turns.take(clerk.watch_lines, new, clerk.time_left()):
+            watched.has_changed = True
+            watched.keys.update(new)
+        else:
+            began_at = asyncio.get_running_loop().time()
+            entries = await clerk.read_watched(new)
+            for key, (entry, position) in entries.items():
+                watched.add(key, entry, position)
+            if self._turns.has_turn:
+                versions = {key: entry.version if entry else None for key, (entry, _) in entries.items()}
+                self._turns.on_read(versions, began_at)
         self._watched_bytes += sum(map(len, new)) + STRING_OVERHEAD_BYTES * len(new)
         return OK
 

@@ -20,6 +20,7 @@ class WatchedKeys:
     def __init__(self) -> None:
         self.keys: set[bytes] = set()
         self.expected: list[tuple[bytes, bytes | None]] = []  # The commit must find these fingerprints.
+        self.has_changed = False  # Whether EXEC is known to fail (`watch_turns.py`).
 
     def add(self, key: bytes, entry: WireEntry | None, position: bytes) -> None:
         """Watch a key. `position` is that of its group's touches."""

@@ -100,19 +100,10 @@ def test_a_cell_that_never_has_a_result_fails(old):
     assert "callers: 1: no result" in fault
 
 
-@pytest.mark.parametrize(
-    ("pattern", "front_end", "keys", "expected"),
-    [
-        ("lock", REDIS, "one", ["regression"]),
-        ("transaction", REDIS, "one", ["regression"]),
-        ("lock", REDIS, "many", ["regression", "collapse"]),
-        ("lock", CLERK, "one", ["regression", "collapse"]),
-        ("session", REDIS, "one", ["regression", "collapse"]),
-    ],
-)
-def test_competing_retries_may_collapse_but_not_regress(pattern, front_end, keys, expected):
-    faults, _ = judge({1: 500, 30: 100}, {1: 500, 30: 40}, pattern=pattern, front_end=front_end, keys=keys)
-    assert [fault.split()[0] for fault in faults] == expected
+@pytest.mark.parametrize("pattern", ["lock", "transaction"])
+def test_redis_clients_that_retry_on_one_key_may_neither_regress_nor_collapse(pattern):
+    faults, _ = judge({1: 500, 30: 100}, {1: 500, 30: 40}, pattern=pattern, front_end=REDIS, keys="one")
+    assert [fault.split()[0] for fault in faults] == ["regression", "collapse"]
 
 
 # ---- The load
