@@ -73,13 +73,13 @@ def test_exec_fails_after_any_write_and_only_after_a_write(queued):
 async def test_the_commit_itself_validates_the_versions(world):
     client, other = await two_clients(world)
     await client.pipeline([["SET", "a", 1], ["WATCH", "a"]])
-    flush = transaction.BufferedExecutor.flush
+    commit = transaction.ProxyTransaction._commit
 
-    async def write_before_commit(executor):
+    async def write_before_commit(tx):
         await other("SET", "a", 1)
-        await flush(executor)
+        await commit(tx)
 
-    with mock.patch.object(transaction.BufferedExecutor, "flush", write_before_commit):
+    with mock.patch.object(transaction.ProxyTransaction, "_commit", write_before_commit):
         assert await execute(client, "GET b", "SET z 1") == ABORTED
 
 
