@@ -2,7 +2,8 @@
 
 A *batch* has the keys of readers that need the same groups. A reader joins it only between two attempts, so the
 instant of the values lies within each reader's call. All callers of a clerk have one login. If a group denies
-one of the keys, the batch has no result, and each reader goes on alone.
+one of the keys, the batch has no result, and each reader goes on alone. So it does if a batch of different
+readers keeps failing, because a key that only one of them needs may be locked for long.
 """
 
 from __future__ import annotations
@@ -11,7 +12,15 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from shardkv.client.txn.read_fences import PRIORITIES, WAIT_SHARE, ReadFence, ReadFenceClient, ReadSet, Values
+from shardkv.client.txn.read_fences import (
+    PRIORITIES,
+    SHORT_ATTEMPTS,
+    WAIT_SHARE,
+    ReadFence,
+    ReadFenceClient,
+    ReadSet,
+    Values,
+)
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv.key_ranges import NO_KEYS
 from shardkv.wire.kv.read_fences import MAX_READ_KEYS, Action, Priority
@@ -23,11 +32,12 @@ Kind = tuple[frozenset[Gid], Sequence[Priority]]  # The groups of a batch, and t
 class _Batch:
     keys: set[bytes]
     task: asyncio.Task[Values | None] | None = None
-    has_failed: bool = False
+    failures: int = 0
+    is_mixed: bool = False  # Whether its readers differ in their keys.
 
     def accepts(self, keys: set[bytes]) -> bool:
         """After a failure it waits for a hold, which a reader of other keys may not need."""
-        if self.has_failed and self.keys.isdisjoint(keys):
+        if self.failures and self.keys.isdisjoint(keys):
             return False
         return len(self.keys) + len(keys - self.keys) <= MAX_READ_KEYS
 
@@ -55,9 +65,10 @@ class SharedReads:
         waiting = self._waiting.setdefault(kind, [])
         batch = next((each for each in reversed(waiting) if each.accepts(keys)), None)
         if batch is None:
-            batch = _Batch(set())
+            batch = _Batch(set(keys))
             batch.task = calls.spawn(self._run(kind, batch, deadline))
             waiting.append(batch)
+        batch.is_mixed |= keys != batch.keys
         batch.keys |= keys
         assert batch.task is not None
         # The batch has the deadline of its first reader, which may be later than this one's.
@@ -79,7 +90,9 @@ class SharedReads:
                     return None
                 if await fence.close(deadline):
                     return fence.values
-                batch.has_failed = True
+                batch.failures += 1
+                if batch.is_mixed and batch.failures >= SHORT_ATTEMPTS:
+                    return None
                 self._waiting.setdefault(kind, []).append(batch)
         finally:
             fence.release()

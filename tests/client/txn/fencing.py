@@ -6,6 +6,7 @@ import asyncio
 
 from shardkv.client.txn.read_fences import RETRY_PRIORITIES, ReadFence, ReadSet
 from shardkv.wire.calls import Code, reject
+from shardkv.wire.kv.frames import SETTLE, unpack_sections
 from shardkv.wire.kv.read_fences import METHOD, Action
 from tests.gateway.grpc_world import HERE, THERE
 from tests.sim.world import in_world
@@ -75,3 +76,16 @@ def deny_writes(world, clerk, before_denial=lambda: asyncio.sleep(0)):
         return reject(Code.DENIED, "this user may only read")
 
     world.network.call = call_as_reader
+
+
+def lose_decisions(world, clerk):
+    """From now on, the clerk's transactions stay prepared until the groups resolve them."""
+    call = world.network.call
+
+    async def call_unless_decision(source, address, method, payload, timeout):
+        is_write = method == "kv.write" and source == world.host_of(clerk).name
+        if is_write and any(SETTLE in section.kinds for section in unpack_sections(payload)):
+            await asyncio.sleep(timeout)
+        return await call(source, address, method, payload, timeout)
+
+    world.network.call = call_unless_decision

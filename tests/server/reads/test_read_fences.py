@@ -11,9 +11,18 @@ import pytest
 
 from shardkv.client.txn.read_fences import PRIORITIES, RETRY_PRIORITIES, ReadFence, ReadSet
 from shardkv.server.contention import fence_holds
-from shardkv.wire.kv.frames import SETTLE, MalformedFrame, unpack_sections
+from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.read_fences import Action, FenceReply, FenceRequest, Outcome, Priority
-from tests.client.txn.fencing import BOTH, now, open_fence, ready_clerk, timed, with_replicas, with_two_groups
+from tests.client.txn.fencing import (
+    BOTH,
+    lose_decisions,
+    now,
+    open_fence,
+    ready_clerk,
+    timed,
+    with_replicas,
+    with_two_groups,
+)
 from tests.gateway.grpc_world import HERE, THERE
 
 NO_HOLD = (Priority.NONE,)
@@ -27,19 +36,6 @@ async def shard_of(world, key):
 
 def leader_of(world, gid):
     return next(each for each in world.of(gid) if each.server and each.group.replica.is_leader)
-
-
-def lose_decisions(world, clerk):
-    """From now on, the clerk's transactions stay prepared until the groups resolve them."""
-    call = world.network.call
-
-    async def call_unless_decision(source, address, method, payload, timeout):
-        is_write = method == "kv.write" and source == world.host_of(clerk).name
-        if is_write and any(SETTLE in section.kinds for section in unpack_sections(payload)):
-            await asyncio.sleep(timeout)
-        return await call(source, address, method, payload, timeout)
-
-    world.network.call = call_unless_decision
 
 
 # ---- The closing check
