@@ -42,7 +42,7 @@ class FencedReads(Driver):
         """
         fence = ReadFence(self._core.read_fences)
         try:
-            while self._on_loop(partial(fence.open, read_set, deadline)):
+            while self._on_loop_or_undo(partial(fence.open, read_set, deadline), None):
                 result = read()
                 if self._on_loop(partial(fence.close, deadline)):
                     return result
@@ -51,7 +51,8 @@ class FencedReads(Driver):
             self._release_fence(fence)
 
     def _release_fence(self, fence: ReadFence | None) -> None:
-        if fence is not None and fence.is_open:
+        """Only the event loop knows whether the fence is open, because an interruption may race an opening."""
+        if fence is not None:
             with suppress(ShardKVError):  # The clerk is closed, and the holds end by themselves.
                 self._on_loop(partial(call_on_loop, fence.release))
 
