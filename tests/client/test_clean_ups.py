@@ -184,7 +184,7 @@ async def test_a_history_searches_for_a_departed_group_only_until_its_timeout(wo
     await world.leave(1, force=True)
     await asyncio.sleep(5)
     began = world_time()
-    with pytest.raises(DeadlineExceeded, match="a group that has left"):
+    with pytest.raises(DeadlineExceeded, match="group 1 has left"):
         await listed(clerk, "a", since, timeout=TIMEOUT)
     assert world_time() - began == about(TIMEOUT)
     world.of(1)[0].host.resume()
