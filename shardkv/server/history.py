@@ -33,9 +33,11 @@ from shardkv.state.change_rows import previous_ttls_of, transaction_ids_of, valu
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.kv.history import (
     LAST_ENTRY,
+    NOT_COVERED,
     Detail,
     HistoryPage,
     HistoryRequest,
@@ -117,6 +119,8 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest,
     else:  # The caller has already accounted for the keys that came from elsewhere.
         covered_from_ms = log.reader.covered_from_ms(request.span, now_ms)
     first_join = machine.ownership.joins[0]
+    # A follower serves this call even while its group has yet to rise to the floor.
+    has_details = machine.level >= Feature.COMPLETE_ROWS.level
     page = HistoryPage(
         changes=changes,
         upto=upto,
@@ -127,7 +131,7 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest,
         now_ms=now_ms,
         ends_inside_entry=ends_inside_entry,
         transactions=transactions,
-        detailed_from_ms=log.state.detailed_from_ms,
+        detailed_from_ms=log.state.detailed_from_ms if has_details else NOT_COVERED,
     )
     wants_summary = request.after == LAST_ENTRY
     if wants_summary:

@@ -73,6 +73,16 @@ def test_a_later_write_of_the_earlier_value_is_in_the_way(level):
     scenario()
 
 
+@in_world(groups=(), controllers=1, replicas=1, shards=1)
+async def test_a_group_that_is_still_at_level_13_does_not_claim_to_know_its_transactions(world):
+    with supporting(13):
+        await world.join(1)
+        clerk, period = await transfer_twice(world, 50)
+        with pytest.raises(UndoConflict, match=r"1 key \('b'\) returned to the earlier state"):
+            await clerk.undo("", **period)
+        assert "before feature level 14" in (await clerk.undo("", since=period["since"])).warnings[0]
+
+
 @one_group
 async def test_a_transaction_that_also_wrote_outside_the_prefix_is_in_the_way(world):
     await retain(world, b"orders/")
