@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -13,7 +14,8 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
 from shardkv.backup.restoring.placement import MAX_LOG_BYTES
 from shardkv.raft.replica import ReplicaOptions
-from shardkv.shardctrler.client import AccessDenied, ControllerClient
+from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerClient
+from shardkv.shardctrler.rejections import RejectionCode
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.restoring import everything
 from tests.backup.small_disks import keys_by_group, separate_disks, small_cluster, user_pairs
@@ -93,6 +95,34 @@ def test_shards_that_may_not_change_get_only_data_that_fits(obstacle, disk_bytes
             with pytest.raises(Failed, match=f"would fill a group.*{obstacle}"):
                 await prepare(world)
         assert await world.config() == before
+
+    run_in(separate_disks(3, disk_bytes), scenario)
+
+
+def test_two_loads_may_spread_the_same_shard_at_once():
+    async def scenario(world):
+        await asyncio.gather(prepare(world), prepare(world))
+        assert len(await keys_by_group(world, PAIRS)) == 3
+
+    run_in(separate_disks(3, 700_000), scenario)
+
+
+@pytest.mark.parametrize(("disk_bytes", "fits"), [(300_000, False), (700_000, True)])
+def test_a_refused_move_is_an_obstacle_and_leaves_no_shard_pinned(disk_bytes, fits, monkeypatch):
+    change, moves = ControllerClient.change, []
+
+    async def refuse_later_moves(self, request, timeout):
+        if request.HasField("move"):
+            moves.append(request)
+            if len(moves) > 1:
+                raise AdminRefused(RejectionCode.MOVING, "not now")
+        return await change(self, request, timeout)
+
+    async def scenario(world):
+        monkeypatch.setattr(ControllerClient, "change", refuse_later_moves)
+        with nullcontext() if fits else pytest.raises(Failed, match=r"would fill a group.*not now"):
+            await prepare(world)
+        assert len(moves) == 2 and not world.of(CONTROLLER)[0].controller.machine.auto.pinned
 
     run_in(separate_disks(3, disk_bytes), scenario)
 

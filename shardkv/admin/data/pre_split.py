@@ -8,17 +8,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
 from shardkv.admin.data.key_sample import KeySample
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.admin.shard_map.map_wait import WAIT_SECONDS, MapWait
-from shardkv.backup.restoring.assignment import TIMEOUT_SECONDS, assign_slices
+from shardkv.backup.restoring.assignment import TIMEOUT_SECONDS, assign_slices, unpin_slices
 from shardkv.backup.restoring.placement import COMFORTABLE_SHARE, Disks, Slice, sizes_by_group
 from shardkv.observe.collecting.overview import AwaitedShards, Overview
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
-from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
+from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, boundary_between
 from shardkv.wire.status import leader_among
@@ -51,9 +50,15 @@ async def make_room(session: Session, sample: KeySample, notify: Callable[[str],
     if not obstacle and disks.fullest_share(planned + _moved_bytes(overview, shards, owners)) >= share:
         obstacle = "the data that they already hold would fill another group"
     if not obstacle:
-        obstacle = "only an admin may change them"
-        with suppress(AccessDenied):
+        try:
             await assign_slices(session.controller, slices, owners)
+        except AccessDenied:
+            obstacle = "only an admin may change them"
+        except AdminRefused as error:  # The balancer or another load may have changed the same shards.
+            obstacle = f"the controllers refused a change ({error})"
+            config = await session.controller.query(None, TIMEOUT_SECONDS)
+            await unpin_slices(session.controller, config, slices)
+        else:
             notify(f"spreading the shards first, to make room for about {format_size(sample.total_bytes)}")
             return await _wait_for_moves(session, slices)
     if not disks.fits_majorities(mapped, counts_logs=True):

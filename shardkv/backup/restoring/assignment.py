@@ -45,11 +45,15 @@ async def assign_slices(controller: ControllerClient, slices: Sequence[Slice], o
             await controller.change(ctl.AdminRequest(move=ctl.MoveShard(shard=shard, gid=gid)), TIMEOUT_SECONDS)
     # These splits follow the moves, so that the number of migrations does not grow with the data.
     config = await _split(controller, config, cuts_by_size(config, slices))
+    await unpin_slices(controller, config, slices)
+
+
+async def unpin_slices(controller: ControllerClient, config: Config, slices: Sequence[Slice]) -> None:
+    """The controllers take the splits and moves for an operator's, which the balancer would never revise."""
 
     async def unpin(shard: ShardId) -> None:
         await controller.admin(ctl.AdminRequest(pin=ctl.Pin(shard=shard, pinned=False)), TIMEOUT_SECONDS)
 
-    # The controllers take these changes for an operator's, which the balancer would never revise.
     with_data = sorted({config.lookup(each.start).id for each in slices})
     await run_each(with_data, unpin, MAX_UNPINS_IN_FLIGHT)
 
