@@ -5,9 +5,9 @@ whoever calls them:
 
 1. The end of a block releases only what a block has acquired, and `release` only what `acquire` has.
 2. A lock or a registration has at most one acquisition at a time. So rule 1 leaves only one candidate.
-3. An open block of a semaphore keeps its slot. The end of a `with` statement releases the slot that the same
-   statement has taken. Any other end, as by an `ExitStack`, releases the slot of the newest other block that
-   its request has begun (`reentry.py`). If there is none, all slots stay until the object's last block ends.
+3. An open block of a semaphore keeps its slot. A `with` statement or an `ExitStack` releases the slot that it
+   has taken. Any other end, as by a call of `__exit__`, releases the slot of the newest other block that its
+   request has begun (`reentry.py`). If there is none, all slots stay until the object's last block ends.
 4. A thread cannot be cancelled, and may read `lost` from the shared object. The loss of any block's slot is
    therefore a loss for all open blocks, and no block begins until they have ended. Tasks share a loss only
    after a block has ended in a task that had none open.
@@ -139,7 +139,7 @@ class Holders:
             return next(iter(blocks), None)
         openers = {each: each.opener for each in reversed(blocks) if each.opener is not None}
         for block, opener in openers.items():
-            if end.is_in_statement_of(opener):
+            if end.is_in_statement_of(opener) or end.is_in_exit_stack_of(opener):
                 return block
         wrapped = {block: opener for block, opener in openers.items() if not opener.is_statement}
         for block, opener in wrapped.items():

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import AsyncExitStack, ExitStack
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from opcode import opname
 from types import FrameType
+from weakref import ref
 
 ENTER_METHODS = ("__enter__", "__aenter__")
 ACQUIRE_METHODS = ("acquire", "enter_context", "enter_async_context")
@@ -27,6 +29,7 @@ class CallSite:
         self._caller_id = id(caller)
         # Whether a `with` statement has called the method itself, without a wrapper or an `ExitStack`.
         self.is_statement = caller is not None and _is_entering_block(caller)
+        self._exit_stack = None if caller is None else _exit_stack_of(caller)
         # The ids of the frames that have opened the block, by a `with` statement or through an `ExitStack`.
         self._openers: set[int] = set()
         # A frame may end before the block does, and only a reference keeps its id unique. A `with` statement
@@ -63,9 +66,21 @@ class CallSite:
         """
         return opener.is_statement and opener._caller_id == self._caller_id
 
+    def is_in_exit_stack_of(self, opener: CallSite) -> bool:
+        """Return whether this call comes from the `ExitStack` that has opened the block."""
+        return self._exit_stack is not None and self._exit_stack == opener._exit_stack
+
     def forget_frames(self) -> None:
         """Free the local variables of the frames, once the block has ended."""
         self._openers, self._frames = set(), []
+
+
+def _exit_stack_of(frame: FrameType) -> ref[object] | None:
+    """Return the `ExitStack` whose own method runs in this frame, if there is one."""
+    if frame.f_globals.get("__name__") != "contextlib":
+        return None
+    instance = frame.f_locals.get("self")
+    return ref(instance) if isinstance(instance, ExitStack | AsyncExitStack) else None
 
 
 def _acts_for_caller(frame: FrameType) -> bool:

@@ -228,6 +228,31 @@ def test_an_exit_stack_that_closes_inside_a_statement_leaves_its_slot_alone(shar
     assert shardkv_clerk.count() == 0
 
 
+@pytest.mark.processes
+def test_an_exit_stack_releases_its_own_slot_although_another_function_has_filled_it(shardkv_clerk):
+    semaphore = shardkv_clerk.semaphore("a", 3)
+
+    def set_up(stack):
+        return stack.enter_context(semaphore).pair[0]
+
+    stacks = [ExitStack() for _ in range(3)]
+    with ThreadPoolExecutor(1) as pool:
+        keys = [pool.submit(set_up, stack).result() for stack in stacks]
+        for at, stack in enumerate(stacks):
+            pool.submit(stack.close).result()
+            assert set(shardkv_clerk.scan(keys_only=True)) == set(keys[at + 1 :])
+
+
+@against_one_group
+async def test_the_older_of_two_exit_stacks_of_a_task_releases_its_own_slot(group, clerk):
+    semaphore = clerk.semaphore("a", 2)
+    async with AsyncExitStack() as older, AsyncExitStack() as newer:
+        await older.enter_async_context(semaphore)
+        key, _ = (await newer.enter_async_context(semaphore)).pair
+        await older.aclose()
+        assert [each async for each in clerk.scan(prefix="a/", keys_only=True)] == [key]
+
+
 @against_one_group
 async def test_the_end_of_an_async_generator_releases_its_own_slot(group, clerk):
     semaphore = clerk.semaphore("a", 2)
