@@ -72,7 +72,10 @@ async def test_a_move_that_ends_within_the_timeout_needs_no_wait(world):
 @two_groups
 async def test_a_wait_that_ends_before_the_move_changes_nothing(world):
     num = await start_slow_move(world)
+    clock = asyncio.get_running_loop().time
+    began_at = clock()
     done = await admin(world, "merge 1 2 --wait --wait-timeout 2")
+    assert 2 <= clock() - began_at < 3
     assert done.exit_code == 3 and "the merge is not made" in done.stderr, done.output
     await world.settle()
     assert (await world.config()).num == num

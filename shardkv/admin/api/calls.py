@@ -111,7 +111,9 @@ class ChangeCall:
             sizes = {key: size.bytes for key, size in preview.move_sizes.items() if not size.is_partial}
             return self._result(preview.before.num, False, preview.changes, sizes)
         wait = partial(self._wait, session, timeout, _ignore) if self.wait else None
-        before, num = await submit_when_arrived(session, request, timeout, warn, may_repeat, wait)
+        before, num = await submit_when_arrived(
+            session, request, timeout, warn, may_repeat, wait, self._wait_seconds
+        )
         # The errors of the remaining steps must not suggest that the call had no effect.
         try:
             return await self._finish(session, timeout, before, num)
@@ -137,9 +139,15 @@ class ChangeCall:
         return self._result(num, num != before, changes, {})
 
     async def _wait(
-        self, session: Session, timeout: float, on_overview: Callable[[Overview], None], awaited: AwaitedShards
+        self,
+        session: Session,
+        timeout: float,
+        on_overview: Callable[[Overview], None],
+        awaited: AwaitedShards,
+        began_at: float | None = None,
     ) -> WaitOutcome:
-        wait = MapWait(session, awaited, timeout, self._wait_seconds, is_limited=self.wait_timeout is not None)
+        is_limited = self.wait_timeout is not None
+        wait = MapWait(session, awaited, timeout, self._wait_seconds, is_limited, began_at)
         leaving = self.request.leave.gids
         outcome = await wait.until_served(leaving, on_overview, _ignore)
         return await wait.until_departed(leaving, _ignore) if outcome.is_served and leaving else outcome

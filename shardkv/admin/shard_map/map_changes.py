@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
 from shardkv.admin.errors import UNREACHABLE, Failed
@@ -14,6 +15,8 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Shard
+
+MIN_REQUEST_SECONDS = 2.0  # However short the wait is, a request gets time for a login and a commit.
 
 
 async def submit_change(
@@ -59,17 +62,26 @@ async def submit_when_arrived(
     timeout: float,
     on_warning: Callable[[str], None],
     may_repeat: bool,
-    wait: Callable[[AwaitedShards], Awaitable[WaitOutcome]] | None,
+    wait: Callable[[AwaitedShards, float], Awaitable[WaitOutcome]] | None,
+    wait_timeout: float,
 ) -> tuple[int, int]:
-    """Like `submit_change`, but if a shard to split or merge is still moving, `wait` for it and try again."""
+    """Like `submit_change`, but if a shard to split or merge is still moving, `wait` for it and try again.
+
+    The first request itself waits for the move until its timeout, so it is a part of the wait: `wait_timeout`
+    limits it, and `wait` gets the time at which it began.
+    """
+    began_at = asyncio.get_running_loop().time()
+    first_timeout = timeout
+    if wait is not None and request is not None and request.WhichOneof("op") in ("split", "merge"):
+        first_timeout = min(timeout, max(wait_timeout, MIN_REQUEST_SECONDS))
     try:
-        return await submit_change(session, request, timeout, on_warning, may_repeat)
+        return await submit_change(session, request, first_timeout, on_warning, may_repeat)
     except AdminRefused as error:
         if error.kind != RejectionCode.MOVING or request is None:
             raise
         if wait is None:
             raise AdminRefused(error.kind, f"{error}. Add --wait to wait for the move") from None
-    outcome = await wait(await shards_to_split_or_merge(session, request, timeout))
+    outcome = await wait(await shards_to_split_or_merge(session, request, timeout), began_at)
     if outcome.failure:
         raise Failed(f"the {request.WhichOneof('op')} is not made, because {outcome.failure}", UNREACHABLE)
     return await submit_change(session, request, timeout, on_warning, may_repeat)

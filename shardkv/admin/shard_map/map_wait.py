@@ -91,9 +91,18 @@ class MapWait:
     """One wait, first for the shards, and then for the readers of the groups that leave."""
 
     def __init__(
-        self, session: Session, awaited: AwaitedShards, timeout: float, wait_timeout: float, is_limited: bool
+        self,
+        session: Session,
+        awaited: AwaitedShards,
+        timeout: float,
+        wait_timeout: float,
+        is_limited: bool,
+        began_at: float | None = None,
     ) -> None:
-        """`timeout` is that of a request. Unless `is_limited`, `wait_timeout` counts from the last progress."""
+        """`timeout` is that of a request.
+
+        If `is_limited`, `wait_timeout` counts from `began_at` or now, and otherwise from the last progress.
+        """
         self._session = session
         self._awaited = awaited
         self._timeout = timeout
@@ -101,6 +110,7 @@ class MapWait:
         self._is_limited = is_limited
         self._clock = asyncio.get_running_loop().time
         self.moves = MoveProgress(self._clock, awaited)
+        self._began_at = self._clock() if began_at is None else began_at
 
     async def until_served(
         self,
@@ -143,7 +153,7 @@ class MapWait:
         )
 
     def _deadline(self) -> float:
-        return (self.moves.began_at if self._is_limited else self.moves.advanced_at) + self._wait_timeout
+        return (self._began_at if self._is_limited else self.moves.advanced_at) + self._wait_timeout
 
     async def _poll_until_served(
         self, on_overview: Callable[[Overview], None], on_progress: Callable[[str], None]
@@ -159,7 +169,7 @@ class MapWait:
             on_overview(overview)
             return overview
 
-        left = self._wait_timeout
+        left = self._deadline() - self._clock() if self._is_limited else self._wait_timeout
         while not await wait_until_served(fetch, left, lambda serving, total: None, awaited=self._awaited):
             left = self._deadline() - self._clock()
             if self._is_limited or left <= 0 or not has_groups:

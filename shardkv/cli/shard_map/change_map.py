@@ -110,12 +110,18 @@ def _change_map(
     operation = request.WhichOneof("op") if request is not None else None
 
     async def submit(session: Session) -> tuple[int, int]:
-        async def wait_for(awaited: AwaitedShards) -> WaitOutcome:
-            map_wait = MapWait(session, awaited, timeout, wait_timeout, is_limited)
+        async def wait_for(awaited: AwaitedShards, began_at: float) -> WaitOutcome:
+            map_wait = MapWait(session, awaited, timeout, wait_timeout, is_limited, began_at)
             return await _wait_with_progress(map_wait, (), output)
 
         return await submit_when_arrived(
-            session, request, timeout, _print_warning, wait or if_needed, wait_for if wait else None
+            session,
+            request,
+            timeout,
+            _print_warning,
+            wait or if_needed,
+            wait_for if wait else None,
+            wait_timeout,
         )
 
     async def run(session: Session) -> None:
