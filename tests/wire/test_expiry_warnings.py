@@ -64,9 +64,9 @@ def test_a_short_lived_certificate_does_not_hide_the_end_of_its_ca(tmp_path, own
 
 
 @pytest.mark.parametrize(
-    ("lifetime", "left", "warns"), [(1, 0.3, False), (1, 0.2, True), (30, 1.1, False), (30, 0.9, True)]
+    ("lifetime", "left", "warns"), [(1, 0.3, False), (1, 0.2, True), (30, 7.6, False), (30, 7.4, True)]
 )
-def test_a_revocation_list_is_warned_of_at_most_a_day_ahead(tmp_path, lifetime, left, warns):
+def test_a_revocation_list_is_warned_of_in_its_last_quarter(tmp_path, lifetime, left, warns):
     process = Process(tmp_path, crl=revocation_list(ROOT, **dates(lifetime, left)))
     assert ["revocation list that expires" in each for each in process.problems()] == [True] * warns
     assert (process.metric("certificate_warning_time_seconds") <= time.time()) == warns

@@ -224,7 +224,7 @@ def test_a_warning_about_the_certificate_hides_none_about_the_revocation_list(tm
     ours = certify(tmp_path, "node")
     ours.cert.write_bytes(signed_again(ours, days=20))
     listed = tmp_path / "list.pem"
-    write_revocations(listed, ours.ca.parent, days=1.5)
+    write_revocations(listed, ours.ca.parent, days=3.5)
     monkeypatch.setattr("shardkv.wire.security.tls.POLL_SECONDS", 0.01)
 
     async def scenario():

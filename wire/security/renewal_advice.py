@@ -19,8 +19,7 @@ if TYPE_CHECKING:
 
 DAY_SECONDS = 86_400.0
 WARNING_SHARE = 1 / 4  # The warnings begin when this share of a lifetime is left.
-WARNING_DAYS = 30  # For a certificate or a CA, they begin at most this long before its expiry.
-LIST_WARNING_DAYS = 1  # The same for a revocation list.
+WARNING_DAYS = 30  # They begin at most this long before the expiry.
 WARNING_INTERVAL_SECONDS = DAY_SECONDS  # A log repeats a warning after this time.
 AUTHORITY_DAYS = 3653  # The default lifetime of a CA from `shardkv certs` is ten years.
 
@@ -41,10 +40,10 @@ class ExpiryWarning(NamedTuple):
     advice: str
 
 
-def warning_time(begins_at: float, expires_at: float, max_days: float = WARNING_DAYS) -> float:
+def warning_time(begins_at: float, expires_at: float) -> float:
     """Return when the warnings begin for something with this lifetime. All are Unix times in seconds."""
     lifetime_seconds = max(0.0, expires_at - begins_at)
-    return expires_at - min(WARNING_SHARE * lifetime_seconds, max_days * DAY_SECONDS)
+    return expires_at - min(WARNING_SHARE * lifetime_seconds, WARNING_DAYS * DAY_SECONDS)
 
 
 def expiry_warnings(files: Certificates, now: float) -> Iterator[ExpiryWarning]:

@@ -32,7 +32,6 @@ from shardkv.wire.security.rejected_certificates import ObservedConnection, Pres
 from shardkv.wire.security.reloading import Reloader, Snapshot
 from shardkv.wire.security.renewal_advice import (
     LIST_ADVICE,
-    LIST_WARNING_DAYS,
     REVOCATION_LIST,
     WARNING_INTERVAL_SECONDS,
     expiry_warnings,
@@ -456,7 +455,7 @@ def _list_expiries(tls: Tls, chain: Sequence[Certificate]) -> list[Expiry]:
     for crl in signed:
         if crl.next_update_utc is not None:
             expires_at = crl.next_update_utc.timestamp()
-            warn_at = warning_time(crl.last_update_utc.timestamp(), expires_at, LIST_WARNING_DAYS)
+            warn_at = warning_time(crl.last_update_utc.timestamp(), expires_at)
             expiries.append(Expiry(expires_at=expires_at, warn_at=warn_at, is_revocation_list=True))
     return expiries
 
