@@ -142,7 +142,10 @@ def _departed_group_advice(gid: Gid, config: Config, is_omitted: bool) -> str:
         "--writes-may-be-lost` on the survivor with the newest log"
     )
     if is_omitted:
-        return f"{advice}, if there is one. The rebuilt map does not depend on this group"
+        return (
+            f"{advice}, if there is one. The rebuilt map does not depend on this group, so you can stop a "
+            "decommissioning node once it has only this group's replica left"
+        )
     first_step = "" if config.groups else "add a group, and then run "
     return f"{advice}, or if there is none, {first_step}`shardkv admin leave {gid} --data-is-lost`"
 

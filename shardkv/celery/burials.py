@@ -115,7 +115,8 @@ class Burials:
             return
         reason = (
             f"has used up its deliveries (max_attempts is {self._options.max_attempts}): each time, its worker "
-            "died or it was rejected with requeue"
+            "died or it was rejected with requeue. Tasks with their own Strategy, as in celery-batches, need "
+            "their own workers, or a crash may count against the wrong task"
         )
         self._fail(job_key, payload, reason)
         if not is_terminating():  # In a cold shutdown, Celery records no failures, so another worker has to.

@@ -46,6 +46,7 @@ STALE_READ = "kv.stale"
 # The errors for the codes with which a replica rejects a whole frame for good.
 FINAL_CODES = {Code.BAD_REQUEST: ErrorCode.INVALID, Code.DENIED: ErrorCode.DENIED}
 NO_ROUTE = "this replica knows no group that serves the key: check the controllers, and try again"
+OTHER_NODE_ADVICE = "If only this node cannot reach it, repeat the write with its identity at another node"
 
 
 @dataclass(frozen=True, slots=True)
@@ -407,7 +408,8 @@ class _Execution:
                 self._on_rejection(target, frame, code, body.decode(errors="replace"))
         except (Unreachable, ValueError) as error:  # A ValueError stands for a malformed reply.
             was_sent = not isinstance(error, Unreachable) or error.was_sent
-            self._on_unavailable(target, frame, str(error), was_sent)
+            advice = f". {OTHER_NODE_ADVICE}" if self._method == WRITE and not target.is_local else ""
+            self._on_unavailable(target, frame, f"{error}{advice}", was_sent)
             drop_tracebacks(error)  # They would keep the operations, and the results of later attempts.
         except CallFailed as error:
             for operation in frame.operations:

@@ -166,6 +166,7 @@ class NoticeReceiver:
         # The abandoned replicas that have no file yet, each with its recovered membership at that time.
         self._unmarked: dict[int, Membership | None] = {}
         self._invitations: dict[str, asyncio.Task[bool]] = {}  # The questions to the nodes that invited us.
+        self._overruled: set[int] = set()  # The replicas that `log_overruled` has reported.
         self.has_asked_all = asyncio.Event()
 
     def is_stopped(self, replica: pb.Assignment) -> bool:
@@ -185,6 +186,17 @@ class NoticeReceiver:
         except OSError:
             return False
         return True
+
+    def log_overruled(self, replica: pb.Assignment) -> None:
+        """Say once why the file `reinstated` does not start a replica that this node was ordered to stop."""
+        if replica.replica not in self._overruled and self._has_file(replica, REINSTATED):
+            self._overruled.add(replica.replica)
+            log.error(
+                "the file `%s` does not start %s, because the controllers have ordered this node to stop it. "
+                "If too few other replicas of its group start, restore a backup",
+                REINSTATED,
+                describe_replica(replica),
+            )
 
     async def store_markers(self) -> None:
         """Create the missing files `abandoned`. The next call retries those that fail, as on a full disk."""

@@ -547,6 +547,8 @@ class NodeAgent:
             task = self._processes.get(replica.replica)
             if task is not None and task.done() and not task.cancelled():
                 task.result()  # An unexpected error ends the node.
+            if replica.state not in RUNNING:
+                self.notices.log_overruled(replica)
             is_due = replica.state in RUNNING and (replica.gid == CONTROLLERS or not only_controllers)
             is_idle = task is None or task.done()
             if is_due and is_idle and self._is_intact(replica) and not self.notices.is_stopped(replica):

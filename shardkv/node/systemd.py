@@ -112,6 +112,17 @@ class Service:
         words = unit.replace(b"=", b" ").split()
         return os.fsencode(data) in words and any(_is_this_python(Path(os.fsdecode(each))) for each in words)
 
+    def describe_outdated_unit(self, data: Path) -> str:
+        """Return a warning if a node's unit does not let the service write to `data`, or else ""."""
+        lines = re.findall(r"(?m)^ReadWritePaths=(.*)", self._unit_file().read_text(errors="replace"))
+        paths = [word.strip('"').lstrip("-+") for line in lines for word in line.split()]
+        if not paths or any(data.is_relative_to(path) for path in paths):
+            return ""
+        return (
+            f"the edited unit {self._unit_file()} is kept, but its ReadWritePaths lacks {data}. To write it "
+            f"again, run `shardkv node --install --config {self.config}` without TLS options"
+        )
+
     def _with_copied_credentials(self, settings: Mapping[str, object]) -> dict[str, object]:
         """Read the credentials that the settings name. Returns settings that name the service's copies."""
         copied = dict(settings)

@@ -236,6 +236,19 @@ def test_a_prepared_layout_is_kept_if_the_data_fits(is_moved):
     run_in(separate_disks(3, 450_000), scenario)
 
 
+@pytest.mark.parametrize("is_moved", [True, False], ids=["two groups", "one group"])
+def test_a_restore_warns_if_a_kept_layout_gives_all_data_to_one_group(is_moved):
+    async def scenario(world):
+        await split_at(world, PAIRS[20][0])
+        if is_moved:
+            await move_to(world, PAIRS[20][0], 1)
+        warnings = []
+        await restore(world, pairs=PAIRS, rate=RATE, warn=warnings.append)
+        assert any("gets all of the data" in each for each in warnings) != is_moved
+
+    run_in(separate_disks(3, 450_000), scenario)
+
+
 def test_a_prepared_layout_is_replaced_if_the_data_does_not_fit():
     async def scenario(world):
         await split_at(world, PAIRS[20][0])

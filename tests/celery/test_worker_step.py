@@ -127,7 +127,8 @@ def test_a_buried_task_fails_once_and_stays(app, burials, consumer, clerk, tmp_p
     bury(app)
     for _ in range(2):
         burials.fail_buried_tasks("celery")
-    with pytest.raises(TaskBuried, match=f"task {result.id} has used up its deliveries .max_attempts is 2"):
+    reason = "has used up its deliveries .max_attempts is 2.* own Strategy.* their own workers"
+    with pytest.raises(TaskBuried, match=f"task {result.id} {reason}"):
         result.get(0)
     assert len(runs(tmp_path / "journal", f"errback-{result.id}")) == 1
     assert consumer.event_dispatcher.send.call_args.args == ("task-failed",)

@@ -122,6 +122,16 @@ async def test_a_partitioned_replica_leaves_the_caller_time_for_another_one(worl
 
 @pytest.mark.costly
 @in_world()
+async def test_a_write_that_cannot_be_forwarded_advises_another_node(world: World) -> None:
+    world.network.isolate("lonely:1", [each.address for each in world.of(2)])
+    put = pb.PutRequest(key=THERE, identity=identity(1))
+    with pytest.raises(CallFailed, match="repeat the write with its identity at another node"):
+        await service_at(world, leader(world, 1), "lonely:1").Put(put, Context(2))
+    await service_at(world, leader(world, 1)).Put(put, Context())
+
+
+@pytest.mark.costly
+@in_world()
 async def test_a_group_serves_its_own_keys_without_controllers(world: World) -> None:
     for process in world.of(0):
         world.kill(process, power=False)

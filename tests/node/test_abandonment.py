@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -414,6 +415,19 @@ async def test_an_operator_reinstates_a_replica_while_its_node_runs(scene, survi
     await asyncio.sleep(30)
     assert scene.running() == {1, 2} and len(second.starts) == 1
     assert survivor.old_machines() == {"n2:7400": "RUNNING", "n3:7400": "STOPPED"}
+
+
+@in_scene
+async def test_a_node_says_once_that_its_orders_overrule_the_file_reinstated(scene, first, *_):
+    await scene.start(1)
+    first.agent.replicas[0].state = pb.Assignment.KEPT
+    with mock.patch("shardkv.node.abandonment.log") as log:
+        await asyncio.sleep(10)
+        log.error.assert_not_called()
+        first.files[REINSTATED] = b""
+        await asyncio.sleep(10)
+    (call,) = log.error.call_args_list
+    assert "have ordered this node to stop it" in call.args[0]
 
 
 @in_scene

@@ -42,6 +42,7 @@ class Machine:
         result = run(f"node --install {options}")
         forget()
         assert result.exit_code == 0, result.output
+        self.warnings = result.stderr
         return self._run.call_args.args[1]
 
     def install_and_edit(self, options):
@@ -161,4 +162,14 @@ def test_a_renewal_keeps_a_unit_whose_paths_are_written_in_another_way(machine, 
     assert old.format(**paths) in unit
     machine.unit.write_text(unit.replace(old.format(**paths), new.format(**paths)))
     assert machine.install(f"--config {machine.config} {machine.issue()}") == "start"
-    assert machine.edits() == 2
+    assert machine.edits() == 2 and "ReadWritePaths" not in machine.warnings
+
+
+def test_a_renewal_warns_if_it_keeps_a_unit_that_was_edited_for_other_data(machine):
+    machine.install_and_edit(machine.issue())
+    directive = f"ReadWritePaths={machine.directory}/data"
+    machine.unit.write_text(machine.unit.read_text().replace(directive, f"{directive}2"))
+    assert machine.install(f"--config {machine.config} {machine.issue()}") == "start"
+    assert f"run `shardkv node --install --config {machine.config}` without TLS options" in machine.warnings
+    assert machine.install(f"--config {machine.config}") == "restart"
+    assert f"{directive} " in machine.unit.read_text() and "ReadWritePaths" not in machine.warnings

@@ -111,7 +111,7 @@ def test_a_read_only_user_scans_page_by_page_too(monkeypatch, may_read_places):
         assert found == [b"%d" % number for number in range(10) if number != 5]
         assert len(cursors) == 5 and max(looked_at) == 3
         # The cursor was evicted, because there is little room for cursors.
-        with pytest.raises(CommandError, match="unknown cursor"):
+        with pytest.raises(CommandError, match=r"unknown cursor.* through one connection"):
             await clerk.do(work_of([b"SCAN", cursors[1]], b"0/"))
 
     with_clerk(scenario)

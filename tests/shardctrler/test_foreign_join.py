@@ -66,6 +66,7 @@ async def test_the_join_is_rejected_until_the_group_has_empty_disks(world: World
         process.server.host.preflight = PreflightChecks(process.server, dialer, world.overview).check
     rejected = await console.type("admin", "join", "2", addresses)
     assert rejected.exit_code == 1 and "follows another map" in rejected.output, rejected.output
+    assert "may have a shard's only copy, unless `leave` reported" in rejected.output
     await check_keys(world)
     await world.lose_group(2)
     done = await console.type("admin", "join", "2", addresses, "--wait")

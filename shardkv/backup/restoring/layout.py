@@ -92,6 +92,12 @@ async def lay_out(
     chosen = _choose_owners(disks, slices, mapped)
     needs_changes = is_half_done or chosen != mapped or bool(cuts_by_size(config, slices))
     if needs_changes and not is_half_done and fits(mapped) and await _is_prepared(controller, overview):
+        if len(set(mapped)) == 1 < len(set(chosen)):
+            warn(
+                f"group {mapped[0]} gets all of the data, because the restore keeps shards that were split or "
+                "moved by hand, or by an aborted restore. To spread the data, move shards afterwards, or "
+                "restore into a new cluster"
+            )
         chosen, needs_changes = mapped, False
     warn_if_tight(chosen)
     if needs_changes or chosen != actual:

@@ -79,7 +79,12 @@ REPEATED_SIGNAL_SECONDS = 0.5
     "are still linearizable.",
 )
 @click.option("--no-transfers", is_flag=True, help="Run no transactions, so that no key is ever locked.")
-@click.option("--yes", is_flag=True, help="Put keys into every shard, even among those of applications.")
+@click.option(
+    "--yes",
+    is_flag=True,
+    help="Put keys into every shard, even among those of applications. Their typed scans then fail on these "
+    "keys, and any scan can stall on them while a group is down. --prefix avoids that.",
+)
 @click.option(
     "--clean",
     metavar="NAME",

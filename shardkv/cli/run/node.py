@@ -202,6 +202,8 @@ def node(install: bool, output: str, **given: Any) -> None:
                 warn(f"shardkv: {warning}")
             tls_settings = {f"tls-{name}": path for name, path in files.items()}
             systemd.NODE.install(options.data, settings | tls_settings, is_renewal=is_renewal)
+            if is_renewal and (outdated := systemd.NODE.describe_outdated_unit(options.data)):
+                warn(f"shardkv: {outdated}")
             ports = ports_of(options.describe(None))
             line = f"the service {systemd.NODE.name} runs, and uses the ports {ports[0]} to {ports[-1]}"
             print_result(output, {"ok": True, "first_port": ports[0], "last_port": ports[-1]}, line)

@@ -170,7 +170,11 @@ def scan(arguments: list[bytes], prefix: bytes) -> RangeWork:
                 with suppress(PermissionDenied):
                     position = await clerk.get(_cursor_key(prefix, number))
             if position is None:
-                raise CommandError(f"ERR unknown cursor: a SCAN must go on within {CURSOR_SECONDS:.0f} seconds")
+                raise CommandError(
+                    f"ERR unknown cursor: a SCAN must go on within {CURSOR_SECONDS:.0f} seconds. If the user "
+                    "may not write, or a group is down or full, it must also stay at one proxy, so send the "
+                    "whole scan through one connection"
+                )
             after = prefix + position + b"\0"
         found: list[bytes] = []
         for start, end in _ranges(prefix, literal) if has_type else []:

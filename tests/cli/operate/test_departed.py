@@ -232,5 +232,32 @@ async def test_a_drained_group_is_needed_while_a_departed_source_is_down(world: 
     assert await world.clerk().get("k") == b"v"
 
 
+@pytest.mark.costly
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=1)
+async def test_status_names_the_remedy_if_a_source_returns_after_its_target_has_left(world: World) -> None:
+    """Group 1 goes down before it learns that its shard has reached group 2."""
+    console, (source,), (target,) = Console(world), world.of(1), world.of(2)
+    await world.clerk().put("k", "v")
+    await console.type("admin", "move", "1", "2")
+    await world.leave(1)
+    while not any(target.group.machine.ownership.in_state(State.SERVING)):
+        await asyncio.sleep(0.0001)
+    assert any(source.group.machine.ownership.in_state(State.FROZEN))
+    world.kill(source)
+    await world.leave(2)
+    await asyncio.sleep(30)
+    assert CAN_STOP in (await console.type("status")).stdout
+    world.kill(target)
+    await world.start(source)
+    await asyncio.sleep(200)
+    status = (await console.type("status")).stdout
+    assert "`shardkv admin leave 2 --data-is-lost`" in status
+    done = await console.type("admin", "leave", "2", "--data-is-lost", "--yes")
+    assert done.exit_code == 0, done.output
+    await asyncio.sleep(10)
+    assert not any(source.group.machine.ownership.in_state(State.FROZEN))
+    assert await world.clerk().get("k") == b"v"
+
+
 def without_final_chunk(install):
     return lambda machine, chunk, index: ([], False) if chunk.final else install(machine, chunk, index)

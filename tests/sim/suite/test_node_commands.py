@@ -282,6 +282,7 @@ async def test_status_does_not_advise_the_loss_of_a_group_that_the_rebuilt_map_l
 
     status = (await command("status")).stdout
     assert "The rebuilt map does not depend on this group" in status and "--data-is-lost" not in status
+    assert "you can stop a decommissioning node once" in status
     refused = await command("admin", "leave", "2", "--data-is-lost")
     assert refused.exit_code and "has left these groups out" in refused.stderr
     assert "a replica still has the data" in (await command("admin", "leave", "1", "--data-is-lost")).stderr
