@@ -572,7 +572,8 @@ class AccessControl:
             return 0.0
         if isinstance(request, UNCHARGED_REQUESTS):
             return 0.0
-        operations = [(kind, [key]) for kind, key, _ in operations_of(request)]
+        keys_of = self.quotas.keys_of
+        operations = [(kind, keys_of(kind, key, value)) for kind, key, value in operations_of(request)]
         if len(operations) != 1 and not isinstance(request, pb.BatchRequest):  # As in a frame, it counts once.
             operations = [(frames.TRANSACT, [keys[0] for _, keys in operations])]
         return self.quotas.charge_call(caller.user, caller.address, method, operations, request.ByteSize())

@@ -23,7 +23,7 @@ from tests.gateway.grpc_world import HERE, THERE, FrontEnd, RpcFailure, failure,
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
 
-KEY, END = b"app/k", b"app/l"
+KEY, INSIDE, END = b"app/k", b"app/k/", b"app/l"
 OK, DENIED, BUSY = "ok", "denied", "busy"
 
 
@@ -75,6 +75,7 @@ ROWS: dict[str, tuple[User | None, Quotas, set[str], str]] = {
     "an admin's quota": (User("app", Role.ADMIN), Quotas({"app": SMALL}), set(), OK),
     "a prefix's quota": (User("app", Role.ADMIN), Quotas({}, {b"app/": SMALL}), LIMITED, BUSY),
     "the quota of a second key": (User("app", Role.READ_WRITE), Quotas({}, {END: SMALL}), {"Txn"}, BUSY),
+    "a quota inside a range": (User("app", Role.READ_WRITE), Quotas({}, {INSIDE: SMALL}), {"Scan"}, BUSY),
 }
 
 
@@ -120,7 +121,7 @@ def test_both_front_ends_admit_the_same_calls(row: str, front_end: Any) -> None:
     accounts = Accounts(1, True, {"app": user} if user else {}, quotas)
     access = AccessControl(lambda: accounts, Member("c", 1, 1), Secrets(), True, Limits())
     access.quotas._clock = lambda: 0.0
-    access.quotas.charge_call("app", "test", "kv.read", [(frames.GET, [KEY, END])] * 10, 0)
+    access.quotas.charge_call("app", "test", "kv.read", [(frames.GET, [KEY, INSIDE, END])] * 10, 0)
     outcomes = {name: run(front_end(access, name)) for name in CALLS}
     assert outcomes == {name: rejection if name in rejected else OK for name in CALLS}
 
