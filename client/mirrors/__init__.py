@@ -2,6 +2,7 @@
 
     api.py          the mapping that `mirror` returns
     feed.py         applies the watch's events to its dict
+    holds.py        holds back events until their transactions are whole
     own_writes.py   tracks which of the mirror's own writes are ahead of its watch
 
 It may import `client/`, `shardctrler/` and `wire/`.

@@ -12,19 +12,29 @@ import inspect
 import threading
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Self, cast
 
-from shardkv.client.core.requests import Key, Ttl, quoted, seconds_to_wait, to_bytes, value_to_bytes
+from shardkv.client.core.requests import (
+    Key,
+    Ttl,
+    check_seconds,
+    quoted,
+    seconds_to_wait,
+    to_bytes,
+    value_to_bytes,
+)
 from shardkv.client.entries import Entry
-from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ShardKVError, Stale
+from shardkv.client.errors import ClerkClosed, DeadlineExceeded, OutcomeUnknown, ShardKVError, Stale
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.mirrors.feed import PairFeed
 from shardkv.client.mirrors.own_writes import OwnWrite
 from shardkv.client.namespace.translation import Translator
 from shardkv.client.watches.feeds import CHECK_SECONDS, WatchRequest
+from shardkv.client.watches.manager import WatchMode
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.util import platform
 from shardkv.wire.util.tasks import running_loop
@@ -75,11 +85,12 @@ class Mirror(Mapping[KeyT, ValueT]):
     has lost the permission to read the range, reading it raises that error.
 
     Each iteration, also over `keys()`, `values()` and `items()`, uses one consistent copy, in key order.
-    So does `dict(mirror)`.
+    So does `dict(mirror)`. A copy has all or none of the changes that a transaction has made in the range.
+    Until all have arrived, the mirror holds them back, along with later changes of their keys. Groups have no
+    common order, so it may show a write before an earlier, separate write to another key.
 
-    The version that it shows for a key does not fall. Writes through its `put_if` and `delete_if` show at once,
-    and all others when the watch delivers them, even those of the same clerk. So it may show an own write
-    before an earlier write to another key.
+    The version that it shows for a key does not fall. Writes through its `put_if` and `delete_if` show when
+    they return, and all others when the watch delivers them, even those of the same clerk.
 
     While the cluster is unreachable, it serves the last known pairs and its `age` grows. With `max_age`,
     reading raises Stale instead. In a forked child, it reloads its pairs on the first read.
@@ -90,7 +101,7 @@ class Mirror(Mapping[KeyT, ValueT]):
     """
 
     def __init__(self, watch: WatchRequest) -> None:
-        self._request = watch
+        self._request = watch = replace(watch, mode=WatchMode(is_mirror=True))
         self._translator: Translator[KeyT, ValueT] | None = None  # Only a namespace's mirror has a translator.
         self._is_closed = self._was_loaded = False
         self._read_ahead = ReadAhead()
@@ -145,19 +156,20 @@ class Mirror(Mapping[KeyT, ValueT]):
 
         This works like the clerk's `put_if`, so a stale mirror cannot cause a lost update. Once it has returned
         a version, the mirror shows this write or a later one. After OutcomeUnknown or an interruption, the
-        write shows only when the watch delivers it.
+        write shows only when the watch delivers it. If the key has earlier changes that the mirror holds back,
+        a successful write waits for them, and raises OutcomeUnknown if they take longer than `timeout`.
 
         After None, `wait` until the key has another version, because an immediate retry would repeat the stale
         one. Compare the versions themselves: two entries with the same value are equal.
         Raises ValueError if the key is outside the mirror's range.
         """
         return self._write_blocking(
-            self._new_write(key, self._encode(key, value, version)), version, ttl, timeout
+            self._new_write(key, self._encode(key, value, version), version), ttl, timeout
         )
 
     def delete_if(self, key: Key, version: int | None, *, timeout: float | None = None) -> bool:
         """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
-        return self._write_blocking(self._new_write(key, None), version, None, timeout) is not None
+        return self._write_blocking(self._new_write(key, None, version), None, timeout) is not None
 
     def wait(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
         """Wait until `condition()` is true, and return True. Return False after `timeout` seconds, if given.
@@ -287,12 +299,12 @@ class Mirror(Mapping[KeyT, ValueT]):
             translator.check_replaceable(full_key, stored)
         return translator.encode(value)
 
-    def _new_write(self, key: Key, value: bytes | None) -> OwnWrite:
+    def _new_write(self, key: Key, value: bytes | None, expected: int | None) -> OwnWrite:
         """Raises ValueError for a key that the watch would never deliver, so that its write would stay."""
         name = to_bytes(key) if self._translator is None else self._translator.full_key(key)
         if not inside(name, *self._request.span):
             raise ValueError(f"key {quoted(name)} is outside the range of the mirror: write it with the clerk")
-        return OwnWrite(name, value, began_at=platform.boot_time())
+        return OwnWrite(name, value, expected, began_at=platform.boot_time())
 
     @contextmanager
     def _tracking(self, write: OwnWrite) -> Iterator[None]:
@@ -305,17 +317,28 @@ class Mirror(Mapping[KeyT, ValueT]):
             under_way.pop(write, None)
             self._read_ahead.clear()  # Its copy is older than the write.
 
-    def _write_blocking(
-        self, write: OwnWrite, expected: int | None, ttl: Ttl | None, timeout: float | None
-    ) -> int | None:
+    def _seconds_to_block(self, write: OwnWrite, timeout: float | None) -> float:
+        """How long to wait next for a successful write to show. Raises OutcomeUnknown after the timeout."""
+        if not write.is_deferred:
+            return CHECK_SECONDS
+        seconds = self._request.timeout if timeout is None else check_seconds(timeout)
+        remaining = write.began_at + seconds - platform.boot_time()
+        if remaining <= 0:
+            raise OutcomeUnknown(
+                f"key {quoted(write.key)} was written, but the mirror could not show that before the timeout, "
+                "because it waits for earlier changes: it shows the write once it has caught up"
+            )
+        return min(remaining, CHECK_SECONDS)
+
+    def _write_blocking(self, write: OwnWrite, ttl: Ttl | None, timeout: float | None) -> int | None:
         with self._tracking(write):
-            version: int | None = self._request.write_if(write.key, write.value, expected, ttl, timeout)
+            version: int | None = self._request.write_if(write.key, write.value, write.expected, ttl, timeout)
             if version is not None:
                 write.version = version
                 feed = self._feed
                 feed.show(write)
                 while not _is_settled(feed, write):
-                    feed.block(partial(_is_settled, feed, write), CHECK_SECONDS)
+                    feed.block(partial(_is_settled, feed, write), self._seconds_to_block(write, timeout))
             return version
 
     # ---- The methods of a mapping
@@ -371,12 +394,12 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
         ttl: Ttl | None = None,
         timeout: float | None = None,
     ) -> int | None:
-        """Set `key` to `value` if the key has `version`, and show that at once. See `Mirror.put_if`."""
-        return await self._write(self._new_write(key, self._encode(key, value, version)), version, ttl, timeout)
+        """Set `key` to `value` if the key has `version`, and show that. See `Mirror.put_if`."""
+        return await self._write(self._new_write(key, self._encode(key, value, version), version), ttl, timeout)
 
     async def delete_if(self, key: Key, version: int | None, *, timeout: float | None = None) -> bool:  # type: ignore[override]
         """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
-        return await self._write(self._new_write(key, None), version, None, timeout) is not None
+        return await self._write(self._new_write(key, None, version), None, timeout) is not None
 
     async def wait(self, condition: Callable[[], object], timeout: float | None = None) -> bool:  # type: ignore[override]
         """Wait until `condition()` is true, or return False after `timeout` seconds. See `Mirror.wait`."""
@@ -395,17 +418,17 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
                 return False
             await feed.wait(partial(_has_changed, *evaluated), min(remaining, CHECK_SECONDS))
 
-    async def _write(
-        self, write: OwnWrite, expected: int | None, ttl: Ttl | None, timeout: float | None
-    ) -> int | None:
+    async def _write(self, write: OwnWrite, ttl: Ttl | None, timeout: float | None) -> int | None:
         with self._tracking(write):
-            version: int | None = await self._request.write_if(write.key, write.value, expected, ttl, timeout)
+            version: int | None = await self._request.write_if(
+                write.key, write.value, write.expected, ttl, timeout
+            )
             if version is not None:
                 write.version = version
                 feed = self._feed
                 feed.show(write)
                 while not _is_settled(feed, write):  # The feed may belong to the loop of another thread.
-                    await feed.wait(partial(_is_settled, feed, write), CHECK_SECONDS)
+                    await feed.wait(partial(_is_settled, feed, write), self._seconds_to_block(write, timeout))
             return version
 
 
@@ -415,7 +438,7 @@ def _has_changed(feed: PairFeed, updates: int) -> bool:
 
 def _is_settled(feed: PairFeed, write: OwnWrite) -> bool:
     """Whether a successful write may return. The successor of an orphaned feed lists the write by itself."""
-    return write.is_recorded or feed.is_orphaned
+    return write.is_recorded or feed.is_orphaned or (write.is_deferred and feed.error is not None)
 
 
 def translate_mirror(mirror: Mirror[Any, Any], translator: Translator[Any, Any]) -> None:
@@ -427,7 +450,7 @@ async def _wait_until_loaded(feed: PairFeed, timeout: float) -> None:
     """Wait for the last page. The feed itself enforces the timeout of the servers' first reply."""
 
     def progress() -> tuple[object, ...]:
-        return feed.buffer is None, feed.updates, feed.is_loaded, feed.error
+        return feed.buffer is None, feed.listing_replies, feed.is_loaded, feed.error
 
     def has_progressed(before: tuple[object, ...]) -> bool:
         return progress() != before

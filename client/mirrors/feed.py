@@ -4,7 +4,7 @@ A *mirror* (`client/mirrors/api.py`) is a local cache of a key range. A *feed* (
 events of a watch on that range. The watch sometimes sends a *listing* instead of changes: a `Reset` for a
 range, followed by all its current pairs. An *own write* is one that the program has made through the mirror. It
 is *ahead* while the mirror shows it and the watch has not delivered it yet. `own_writes.py` has the rules for
-those.
+those. Events reach the dict only as whole transactions (`holds.py`).
 
 Between two updates, `pairs` has no None, and `_keys` has exactly its keys.
 
@@ -15,26 +15,26 @@ that loop nor a forked child.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
+from math import inf
 from typing import Self
 
 from sortedcontainers import SortedList
 
-from shardkv.client.core.operations import READ_TRAFFIC, Operation
-from shardkv.client.errors import ShardKVError
+from shardkv.client.mirrors.holds import Hold, Holds
 from shardkv.client.mirrors.own_writes import OwnWrite, OwnWrites
 from shardkv.client.watches.feeds import Feed, WatchRequest
-from shardkv.client.watches.manager import OPTIONS, Reset, WatchBuffer
-from shardkv.wire.kv.frames import TTL, Status
-from shardkv.wire.util.tasks import running_loop
+from shardkv.client.watches.manager import Event, Reset, WatchBuffer
+from shardkv.wire.kv.versions import ABSENT, ANY_VERSION
+from shardkv.wire.util.tasks import cancel, running_loop
 
 Versioned = tuple[bytes, int | None]  # A value and its version, which is None if it is unknown.
 Changes = dict[bytes, Versioned | None]  # None is a deletion.
 
 
 class PairFeed(Feed):
-    """A feed that applies the events to a dict. Other threads see each reply applied entirely or not at all."""
+    """A feed that applies the events to a dict. Other threads see each update entirely or not at all."""
 
     def __init__(self, request: WatchRequest, previous: Self | None) -> None:
         super().__init__(request, previous)
@@ -42,11 +42,14 @@ class PairFeed(Feed):
         # Each page of a listing has a `Reset`. With this index, its cost follows the keys in its own range.
         self._keys: SortedList[bytes] = SortedList()
         self.own_writes: OwnWrites = OwnWrites(None if previous is None else previous.own_writes)
-        # The puts that are shown although a listing lacks them. Their keys may have been deleted without an
-        # event, so the watch's confirmations do not cover them.
-        self._unlisted: set[OwnWrite] = set()
+        self._holds = Holds(request.span)
+        # The own writes that wait until the watch has passed them, because they are unlisted or deferred.
+        self._awaited: dict[OwnWrite, Hold] = {}
+        self._watch_confirmed_at = -inf  # The buffer's `confirmed_at` after the last reply.
+        self._probe_timer: asyncio.TimerHandle | None = None
         self.count = 0
         self.updates = 0  # The number of own writes, and of replies that had events.
+        self.listing_replies = 0  # The number of replies that had pages of a listing.
         self.is_loaded = False
 
     def show(self, write: OwnWrite) -> None:
@@ -62,7 +65,27 @@ class PairFeed(Feed):
     # ---- On the clerk's loop
 
     def _receive(self, buffer: WatchBuffer) -> bool:
-        events = buffer.take(is_consumed=True)
+        cancel(self._probe_timer)
+        if buffer.error is not None:
+            return False
+        holds, deliveries = self._holds, buffer.take_deliveries()
+        self.listing_replies += any(delivery.update.reset for delivery in deliveries)
+        events = holds.receive(deliveries, buffer.last_poll, self._watch_confirmed_at, self.loop.time())
+        self._watch_confirmed_at = buffer.confirmed_at
+        if events:
+            self._apply(events)
+        has_changed = self._finish_awaited_writes() or bool(events)
+        if holds.is_full:
+            holds.discard()
+            buffer.list_again()
+        self._probe()
+        if not (holds.is_loading or self.is_loaded):
+            self._confirm(buffer)
+            self.is_loaded = True
+            return True
+        return has_changed
+
+    def _apply(self, events: Sequence[Event]) -> None:
         pairs, keys = self.pairs, self._keys
         changes: Changes = {}
         for event in events:
@@ -79,27 +102,40 @@ class PairFeed(Feed):
                 keys.remove(event.key)
             elif not existed and event.value is not None:
                 keys.add(event.key)
-        if events:
-            self.own_writes.on_events(events)
-            self._keep_own_writes(changes, self.own_writes.ahead.values())
-            self._publish(changes)
-        self._unlisted = set(filter(self.own_writes.is_ahead, self._unlisted))
-        if buffer.error is None and buffer.is_complete and not self.is_loaded:
-            self._confirm(buffer)
-            self.is_loaded = True
-            return True
-        return bool(events)
+        self.own_writes.on_events(events)
+        self._keep_own_writes(changes, self.own_writes.ahead.values())
+        self._publish(changes)
 
     def _confirm(self, buffer: WatchBuffer) -> None:
-        if not self._unlisted:
-            super()._confirm(buffer)
+        self.confirmed_at = max(self.confirmed_at, min(buffer.confirmed_at, self._holds.confirmed_at))
+
+    def _probe(self) -> None:
+        """Ask for the proofs that are due, and schedule the next ones."""
+        cancel(self._probe_timer)
+        if self.buffer is None or self.buffer.error is not None:
+            return
+        due, next_at = self._holds.probes(self.loop.time())
+        self.buffer.probe(due)
+        self._probe_timer = None if next_at == inf else self.loop.call_at(next_at, self._probe)
 
     def _record(self, write: OwnWrite) -> None:
-        if self.own_writes.on_success(write):
-            self._check_if_unlisted(write)
-            self._publish_own(write)
-        write.is_recorded = True
+        if write.seen_version < write.version and not self._may_be_ahead(write):
+            write.is_deferred = True
+            self._await_watch(write)
+        else:
+            if self.own_writes.on_success(write):
+                self._check_if_unlisted(write)
+                self._publish_own(write)
+            write.is_recorded = True
+        self._probe()
         self._wake()
+
+    def _may_be_ahead(self, write: OwnWrite) -> bool:
+        """Whether a successful write rests on no change that the mirror has yet to show."""
+        _, shown_version = self.pairs.get(write.key) or (None, ABSENT)
+        if write.expected == shown_version != ABSENT:
+            return True  # The key has had no change since the one that is shown.
+        return write.expected in (shown_version, ANY_VERSION) and self._holds.hold_of(write.key) is None
 
     def _keep_own_writes(self, changes: Changes, ahead: Iterable[OwnWrite]) -> None:
         """Remove the changes that are older than the own writes, which `pairs` has already."""
@@ -128,39 +164,33 @@ class PairFeed(Feed):
         self.count = len(pairs)
         self.updates += 1  # This comes last, so that a waiter that has seen this number has seen the changes.
 
-    # ---- Own writes that a listing lacks
+    # ---- Own writes that wait for the watch
 
     def _check_if_unlisted(self, write: OwnWrite) -> None:
-        if write.is_unlisted and write.value is not None:
-            write.is_unlisted = False  # A listing that arrives during the read sets this again.
-            self._unlisted.add(write)
-            # The listing may have been confirmed before the write's reply arrived.
-            self.confirmed_at = min(self.confirmed_at, write.began_at)
-            self._read_key(write)
+        if write.is_unlisted and write not in self._awaited:
+            if write.value is not None:
+                # The listing may have been confirmed before the write's reply arrived.
+                self.confirmed_at = min(self.confirmed_at, write.began_at)
+            self._await_watch(write)
 
-    def _read_key(self, write: OwnWrite) -> None:
-        """Find out whether the key of a write still exists, unless that no longer matters."""
-        if self._is_closed or self.error is not None or not self.own_writes.is_ahead(write):
-            return
-        reply: asyncio.Future[tuple[int, bytes]] = self.loop.create_future()
-        reply.add_done_callback(partial(self._on_key_read, write))
-        # Unlike a get, a read of the TTL does not transfer the value.
-        read = Operation(TTL, write.key, b"", self.loop.time() + self._timeout, reply)
-        try:
-            self._core.submit(read, READ_TRAFFIC)
-        except ShardKVError as error:
-            reply.set_exception(error)
+    def _await_watch(self, write: OwnWrite) -> None:
+        last_poll = 0 if self.buffer is None else self.buffer.last_poll
+        self._awaited[write] = self._holds.await_key(write.key, last_poll, write.began_at)
 
-    def _on_key_read(self, write: OwnWrite, reply: asyncio.Future[tuple[int, bytes]]) -> None:
-        """If the key exists, it was written after the listing, so the watch will deliver it."""
-        if reply.cancelled() or reply.exception() is not None:
-            self.loop.call_later(max(OPTIONS.backoff_seconds), self._read_key, write)
-        elif reply.result()[0] == Status.NOT_FOUND and self.own_writes.is_ahead(write):
-            # The write becomes the deletion that has followed it, whose version is at least this high.
-            write.value = None
-            write.version += 1
-            self._publish_own(write)
-            self._unlisted.discard(write)
-            if self.buffer is not None:
-                self._confirm(self.buffer)
-            self._wake()
+    def _finish_awaited_writes(self) -> bool:
+        """Finish the writes that the watch has delivered or passed, and return whether there were any."""
+        finished = [
+            write
+            for write, hold in self._awaited.items()
+            if write.seen_version >= write.version
+            or hold not in self._holds
+            or (write.is_deferred and write not in self.own_writes.under_way)  # Its caller has given up.
+        ]
+        for write in finished:
+            self._holds.cancel(self._awaited.pop(write))
+            if self.own_writes.is_ahead(write):  # No event has come, so the key was deleted before a listing.
+                del self.own_writes.ahead[write.key]
+                write.value = None
+                self._publish_own(write)
+            write.is_recorded = True
+        return bool(finished)

@@ -13,10 +13,12 @@ elections, and a watch orders the changes of each key, so no cluster-wide revisi
    the key are ignored.
 3. It stops being ahead when the watch delivers the same or a higher version.
 4. A listing reports no deletions. If it lacks the key, it is either older than the write, or the key was
-   deleted afterwards, and no event will ever say so. The write is then *unlisted*, and a read decides.
-   Until the read or an event has replaced the write, the mirror's age keeps growing.
-5. The second listing that arrives after the write's reply was requested after that reply. So it has the write
-   or a later state, and the write stops being ahead. This drops the deletions that no event will confirm.
+   deleted afterwards, and no event will ever say so. The write is then *unlisted*, and the feed waits until the
+   watch has passed it (`holds.py`). If it is still ahead then, its key was deleted. Meanwhile, the mirror's
+   age keeps growing.
+
+A write is never ahead if it may rest on a change that the mirror does not show, because that change may be part
+of a transaction. It shows when the watch delivers it, and its caller waits for that.
 """
 
 from __future__ import annotations
@@ -37,10 +39,11 @@ class OwnWrite:
 
     key: bytes
     value: bytes | None  # None for a delete.
+    expected: int | None  # The version that the key must have.
     version: int = 0  # The version that the servers gave it, or 0 until it has succeeded.
     seen_version: int = 0  # The highest version of the key from any other source since the write began.
-    is_unlisted: bool = False  # A listing lacks the key, and neither an event nor a read has explained why.
-    listings: int = 0  # The listings of the key that have arrived since the write has been ahead.
+    is_unlisted: bool = False  # A listing lacks the key, and no event has explained why.
+    is_deferred: bool = False  # It has succeeded, but cannot be ahead.
     is_recorded: bool = False  # The mirror shows this write or a later one.
     began_at: float = 0.0  # The `boot_time` before it was sent. No later change of its key is older.
 
@@ -78,24 +81,15 @@ class OwnWrites:
             if isinstance(event, Reset):
                 for key, writes in by_key.items():
                     if inside(key, event.start, event.end):
-                        self._on_reset(writes)
+                        for write in writes:
+                            write.is_unlisted = True  # The key's event in the listing, if any, clears this.
                 continue
             for write in by_key.get(event.key, ()):
                 # An event without a version cannot be ordered. Ignoring it could freeze the key for good.
                 write.seen_version = max(write.seen_version, event.version or ANY_VERSION)
                 write.is_unlisted = False
-        # These are steps 3 and 5 in the module's docstring.
-        self.ahead = {
-            key: write
-            for key, write in self.ahead.items()
-            if write.seen_version < write.version and write.listings < 2
-        }
-
-    def _on_reset(self, writes: set[OwnWrite]) -> None:
-        for write in writes:
-            write.is_unlisted = True  # The key's event in the listing, if there is one, clears this.
-            if self.is_ahead(write):
-                write.listings += 1
+        # This is step 3 in the module's docstring.
+        self.ahead = {key: write for key, write in self.ahead.items() if write.seen_version < write.version}
 
     def is_ahead(self, write: OwnWrite) -> bool:
         return self.ahead.get(write.key) is write

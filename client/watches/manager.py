@@ -49,6 +49,7 @@ from shardkv.client.watches.wide_listing import CutSegment
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
 from shardkv.wire.calls import Code, Rejection, Unreachable, WatchStalled
 from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.kv.watches import (
     UNKNOWN_PREVIOUS,
     WATCHER_BYTES,
@@ -223,9 +224,19 @@ class WatchMode(NamedTuple):
     # A follower learns of a commit one message later than the leader. A watch that should not wait for that
     # begins at the presumed leader. The others spread over all replicas.
     prefers_leader: bool = False
+    is_mirror: bool = False  # Whether it requests reports on transactions, and takes its events as deliveries.
 
 
 DEFAULT_MODE = WatchMode()
+
+
+class Delivery(NamedTuple):
+    """One update for a mirror (`client/mirrors/holds.py`)."""
+
+    segment: WatchSegment  # The segment that was polled.
+    update: WatchUpdate
+    poll: int  # The number of the poll.
+    events: Sequence[Event]
 
 
 def decode_token(token: str | None, span: Span) -> ResumePoint | None:
@@ -269,6 +280,9 @@ class WatchBuffer:
         self._loop = asyncio.get_running_loop()
         self.on_reply: Callable[[], None] | None = None  # The callback runs after each reply, and at the end.
         self.confirm_seconds = LONG_POLL_SECONDS  # The longest interval between two confirmations.
+        # Only a mirror uses these. Each update comes with its segment and the number of its poll.
+        self._updates: list[tuple[WatchSegment, WatchUpdate, int]] = []
+        self._probed = NO_KEYS
 
     @property
     def error(self) -> ShardKVError | None:
@@ -289,6 +303,11 @@ class WatchBuffer:
     def untaken_bytes(self) -> int:
         """The size of the events that `take` would return."""
         return self._size - self._taken_size
+
+    @property
+    def last_poll(self) -> int:
+        """The number of the last poll that the clerk has sent, to any group."""
+        return self._manager.last_poll
 
     @property
     def is_complete(self) -> bool:
@@ -312,6 +331,40 @@ class WatchBuffer:
             self._size = 0
         self._taken_size = self._size
         return events
+
+    def take_deliveries(self) -> list[Delivery]:
+        """Like `take` for a mirror: remove the events, and return them with their updates."""
+        events = iter(self.take(is_consumed=True))
+        updates, self._updates = self._updates, []
+        return [
+            Delivery(segment, update, poll, list(islice(events, len(update.changes) + bool(update.reset))))
+            for segment, update, poll in updates
+        ]
+
+    def record_update(self, subscription: Subscription, update: WatchUpdate, poll: int) -> None:
+        if self.mode.is_mirror:
+            self._updates.append((subscription.segment, update, poll))
+
+    def to_request(self, segment: WatchSegment) -> WatchSegment:
+        """The form in which a poll requests one of the watch's segments."""
+        if not self.mode.is_mirror:
+            return segment
+        return replace(segment, scope=self._span, is_probe=self._is_probed(segment))
+
+    def _is_probed(self, segment: WatchSegment) -> bool:
+        return bool(self._probed) and any(self._probed.overlaps(*span) for span in segment.ranges)
+
+    def probe(self, ranges: KeyRanges) -> None:
+        """Poll these ranges as probes, which do not wait for changes, until the next call."""
+        self._probed = ranges
+        for subscription in self.subscriptions if ranges else ():
+            if self._is_probed(subscription.segment):
+                self._manager.interrupt_wait(subscription.segment.gid)
+
+    def list_again(self) -> None:
+        """Read the current pairs of the whole range again."""
+        for subscription in list(self.subscriptions):
+            self._manager.list_again(subscription, subscription.segment.gid)
 
     def resume(self) -> None:
         """Resume polling if the buffer was full. Call this when all events are consumed."""
@@ -423,6 +476,7 @@ class ReplyStamp(NamedTuple):
     """What a reply confirms."""
 
     served_at: float  # The `boot_time` at which the replica made it.
+    poll: int  # The number of its poll.
     is_full: bool  # Whether it may have been truncated, so that it confirms only segments without changes.
 
 
@@ -442,6 +496,8 @@ class WatchManager:
         self._polls: dict[Gid, asyncio.Future[None]] = {}
         self._starting: set[Gid] = set()  # The groups whose polls are about to be restarted.
         self._processing_gid: Gid = NO_GROUP  # The group whose reply is being processed.
+        self._waiting_at: dict[Gid, str] = {}  # The replica of each poll that may be waiting for changes.
+        self.last_poll = 0  # Polls are numbered as they are sent.
 
     def begin(
         self, cluster: str, span: Span, resume_point: ResumePoint | None, mode: WatchMode = DEFAULT_MODE
@@ -480,6 +536,7 @@ class WatchManager:
             self._subscriptions[gid].pop(subscription, None)
             if not self._subscriptions[gid]:
                 cancel(self._polls.pop(gid, None))
+                self._waiting_at.pop(gid, None)
         watch.subscriptions.clear()
 
     async def close(self) -> None:
@@ -550,11 +607,17 @@ class WatchManager:
                 else:
                     self._loop.call_soon(self._start, gid)
 
-    def _start(self, gid: Gid) -> None:
+    def interrupt_wait(self, gid: Gid) -> None:
+        """Poll the group again at the same replica, if its poll may be waiting for changes."""
+        if address := self._waiting_at.get(gid):
+            self._start(gid, address)
+
+    def _start(self, gid: Gid, address: str = "") -> None:
+        self._waiting_at.pop(gid, None)
         self._starting.discard(gid)
         cancel(self._polls.pop(gid, None))  # The next poll covers everything that this one would have returned.
         if self._subscriptions[gid]:
-            self._polls[gid] = RestartingTask(partial(self._follow, gid))
+            self._polls[gid] = RestartingTask(partial(self._follow, gid, address))
 
     def _merge_segments(self, gid: Gid) -> None:
         """Merge a watch's segments that have reached the same cursor, to keep polls and tokens short."""
@@ -578,9 +641,11 @@ class WatchManager:
 
     # ---- Polling one group
 
-    async def _follow(self, gid: Gid) -> None:
-        """Poll a group until none of its subscriptions has room, and switch replicas after a failure."""
-        address = ""  # The replica to poll.
+    async def _follow(self, gid: Gid, address: str) -> None:
+        """Poll a group until none of its subscriptions has room, and switch replicas after a failure.
+
+        `address` is the replica to poll first, or "" for any.
+        """
         failures = 0  # The polls that have failed in a row.
         width = next_width(1)  # The number of shards that the next poll may list.
         last_reply_at = self._loop.time()
@@ -597,14 +662,18 @@ class WatchManager:
             # Many watches may follow the same segment, which is then requested once.
             requested = defaultdict[WatchSegment, list[Subscription]](list)
             for subscription in subscriptions:
-                requested[subscription.segment].append(subscription)
-            wait = self._hold_seconds(subscriptions)
+                requested[subscription.watch.to_request(subscription.segment)].append(subscription)
+            wait = 0.0 if any(segment.is_probe for segment in requested) else self._hold_seconds(subscriptions)
+            if wait:
+                self._waiting_at[gid] = address
+            poll = self.last_poll = self.last_poll + 1
             sent_at = platform.boot_time()
             wants_previous = any(subscription.watch.mode.wants_previous for subscription in subscriptions)
             cuts = self._cut(list(requested), width)
             parts = [part for cut in cuts for part in cut.parts]
             self._router.check_connection_later(gid, address)
             result = await self._poll(address, parts, wait, wants_previous)
+            self._waiting_at.pop(gid, None)
             code, body = (result.code, result.body) if result.error is None else (None, b"")
             denial = certificate_rejections.record(result, addresses, self._loop.time())
             if denial:
@@ -617,7 +686,7 @@ class WatchManager:
                     last_reply_at = self._loop.time()
                     # The reply may have waited in a socket while this process was paused.
                     served_at = min(platform.boot_time(), sent_at + wait)
-                    stamp = ReplyStamp(served_at, is_full=len(body) >= OPTIONS.full_reply_bytes)
+                    stamp = ReplyStamp(served_at, poll, is_full=len(body) >= OPTIONS.full_reply_bytes)
                     if self._apply_reply(gid, list(requested.values()), updates, address, addresses, stamp):
                         continue
             elif code is Code.DENIED:
@@ -741,14 +810,14 @@ class WatchManager:
             if owner == gid or subscription not in self._subscriptions[gid]:
                 continue
             if subscription.segment.cursor is None:
-                self._list_again(subscription, owner)
+                self.list_again(subscription, owner)
             elif not subscription.watch.mode.may_reset:
                 if has_left:
                     subscription.watch.end_as_lost(f"group {gid} has left the cluster with its change log")
             elif is_given_up or not self._router.addresses(gid):
-                self._list_again(subscription, owner)
+                self.list_again(subscription, owner)
 
-    def _list_again(self, subscription: Subscription, gid: Gid) -> None:
+    def list_again(self, subscription: Subscription, gid: Gid) -> None:
         """Replace a subscription by one that reads the current pairs at this group."""
         self._remove(subscription)
         segment = replace(subscription.segment, cursor=None, gid=gid)
@@ -778,7 +847,9 @@ class WatchManager:
                     elif update.segments:  # This group does not serve the keys, and redirects the watch.
                         self._record_failure([subscription], NO_GROUP)
                     for page in listed:
+                        subscription.watch.record_update(subscription, page, stamp.poll)
                         subscription = self._replace_segment(subscription, page, stamp)[-1]
+                    subscription.watch.record_update(subscription, update, stamp.poll)
                     if update.is_denied:
                         error = PermissionDenied("this user may not read the whole range of the watch")
                         subscription.watch.end(error)
@@ -802,7 +873,7 @@ class WatchManager:
     def _on_changes_lost(self, subscription: Subscription, gid: Gid) -> None:
         """List the segment again or end its watch, because no replica has the changes from its cursor on."""
         if subscription.watch.mode.may_reset:
-            self._list_again(subscription, NO_GROUP)
+            self.list_again(subscription, NO_GROUP)
         else:
             subscription.watch.end_as_lost(
                 f"group {gid} no longer has them (`shardkv admin retain` keeps changes longer), "

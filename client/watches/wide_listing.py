@@ -30,7 +30,7 @@ class CutSegment:
             _, piece_end = piece
             _, range_end = rest[0]
             rest = rest[1:] if piece_end == range_end else ((piece_end, range_end), *rest[1:])
-            self.parts.append(WatchSegment((piece,), None, segment.gid))
+            self.parts.append(replace(segment, ranges=(piece,)))
             self._rests.append(rest)
         if rest:
             self.parts.append(replace(segment, ranges=rest) if self.parts else segment)

@@ -358,7 +358,8 @@ class AccessControl:
         except MalformedFrame:
             return payload  # The server will reject the malformed poll.
         denied = [
-            not all(user.may_scan(start, end) for start, end in segment.ranges) for segment in poll.segments
+            not all(user.may_scan(*span) for span in (*segment.ranges, segment.scope) if span is not None)
+            for segment in poll.segments
         ]
         if any(denied):
             self._deny(caller, "kv.watch", f"user {user.name} may not read the whole range")

@@ -10,6 +10,7 @@ The calls of clients:
     writes/, reads/           the paths of a write frame and of a read frame
     throttle.py               slows the writers that cause more background work than gets done
     watching.py               watches, with `confirmations.py`; `history.py` serves pages of the change log
+    watch_transactions.py     tells mirrors which transactions their changes belong to
     snapshots/                read snapshots
     contention/               the queues for locks and for contended keys
 

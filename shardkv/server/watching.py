@@ -34,6 +34,7 @@ from shardkv.server.confirmations import Confirmations, aligned_deadline, is_pla
 from shardkv.server.large_entries import count_that_fits
 from shardkv.server.reads.pages import scan_page
 from shardkv.server.service import CallHandler, Service, StatusRequest
+from shardkv.server.watch_transactions import TransactionReporter, mark_probed
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.state.change_buffer import ChangeBuffer, ChangesGone, ShardLeft, size_of
 from shardkv.state.change_log_reader import PAGE_BYTES
@@ -236,6 +237,8 @@ class WatchService(Service):
             self._confirmations.checked(segment, update, is_current)
             for segment, update in zip(segments, reply.updates, strict=True)
         ]
+        if is_current:
+            updates = list(map(mark_probed, segments, updates))
         return reply.encoded if updates == reply.updates else ok_reply(pack_updates(updates))
 
     def _reject_next_poll(self, watcher: bytes) -> None:
@@ -395,6 +398,10 @@ class WatchService(Service):
                         raise
                     updates.append(WatchUpdate(is_lost=True))
             remaining_bytes -= size_of(updates[-1].changes, updates[-1].previous)
+        if any(segment.scope for segment in segments):
+            return TransactionReporter(self._machine, self._confirmations.is_served).add_reports(
+                segments, updates
+            )
         return updates
 
     def _changes_after(

@@ -24,11 +24,16 @@ from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Change, Span
 # The memory limit of one replica's buffer.
 MAX_BUFFER_BYTES = 32 << 20
 CHANGE_OVERHEAD_BYTES = 100  # The memory that a change takes in addition to its key and value.
+COMMIT_BYTES = 300  # The memory that a `Commit` takes in addition to its spans.
 EVENT_BYTES = 1000  # An upper bound for the memory that a shard event takes.
 EVICTION_DIVISOR = 8  # A full buffer evicts its oldest eighth at once.
 
 # Keys and their new values. None means that the key was deleted.
 Written = tuple[Sequence[bytes], Sequence[bytes | None]]
+# The writes of one transaction in one entry: the version before the first, and that of the last. Its session
+# and the first number, count and packed spans of its `ParticipantList` follow. A single-group transaction has
+# no session. This is a plain tuple, which the garbage collector stops tracking.
+Commit = tuple[int, int, bytes, int, int, bytes]
 
 
 class ChangesGone(Exception):
@@ -71,7 +76,7 @@ ShardEvent = ShardArrived | ShardLeft | RangeRestored
 BufferItem = tuple[Any, ...]
 # The number of fields before the event or the keys.
 HEADER_FIELDS = 5
-INDEX, TIME, SIZE = range(3)  # The positions of the first three.
+INDEX, TIME, SIZE, VERSIONS = range(4)  # The positions of the first four.
 _index_of = itemgetter(INDEX)  # This also works for the elements of `ChangeBuffer._terms`.
 
 
@@ -97,6 +102,7 @@ class ChangeBuffer:
         self._terms = [(applied.index, applied.term)]  # Each term, with its first index that matters here.
         self._items: list[BufferItem] = []
         self._arrivals: dict[tuple[ShardId, int], Index] = {}  # The keys are (shard, epoch).
+        self._commits: dict[Index, tuple[Commit, ...]] = {}  # The transactions of each entry that has some.
         self._bytes = 0  # The total size of the items.
         self._evicts = True  # A page of the change log must keep all its items.
 
@@ -131,6 +137,11 @@ class ChangeBuffer:
             size += CHANGE_OVERHEAD_BYTES * len(previous) + sum(map(len, previous.values()))
         self._add((index, now_ms, size, versions, previous, *keys, *values))
 
+    def append_commits(self, index: Index, commits: Sequence[Commit]) -> int:
+        """Record an entry's transactions before its writes. Returns the bytes to add to the size of those."""
+        self._commits[index] = tuple(commits)
+        return sum([COMMIT_BYTES + len(commit[-1]) for commit in commits])
+
     def append_event(self, index: Index, now_ms: int, event: ShardEvent) -> None:
         if isinstance(event, ShardArrived):
             self._arrivals[event.shard, event.epoch] = index
@@ -160,6 +171,8 @@ class ChangeBuffer:
         # An entry may have several items, which must be evicted together.
         count = bisect_right(self._items, self.base, key=_index_of)
         self._bytes -= sum(item[SIZE] for item in self._items[:count])
+        for item in self._items[:count]:
+            self._commits.pop(item[INDEX], None)
         del self._items[:count]
         self._arrivals = {migration: index for migration, index in self._arrivals.items() if index > self.base}
         del self._terms[: self._position_of_term(self.base)]  # A watcher may still resume after `base`.
@@ -189,6 +202,19 @@ class ChangeBuffer:
         if index is None:
             raise ChangesGone
         return index
+
+    def commits_of(self, index: Index) -> Sequence[Commit]:
+        return self._commits.get(index, ())
+
+    def keys_of(self, index: Index, after_version: int, last_version: int) -> Sequence[bytes]:
+        """The keys of a `Commit` of this entry."""
+        first = bisect_left(self._items, index, key=_index_of)
+        after = bisect_right(self._items, index, key=_index_of)
+        (item,) = [item for item in self._items[first:after] if isinstance(item[HEADER_FIELDS], bytes)]
+        start, end = (
+            HEADER_FIELDS + bisect_right(item[VERSIONS], each) for each in (after_version, last_version)
+        )
+        return item[start:end]
 
     def check(self, index: Index, term: Term) -> None:
         """Raise ChangesGone unless the buffer has every change after that entry."""

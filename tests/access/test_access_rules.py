@@ -640,6 +640,13 @@ def test_a_watcher_gets_a_segment_only_if_it_may_read_all_of_it(authorizer: Acce
         assert [part.is_denied for part in poll.segments] == denied and poll.wants_previous
 
 
+def test_a_mirror_learns_of_transactions_only_in_a_range_that_it_may_read(authorizer: AccessControl) -> None:
+    mine = b"app/", b"app0"
+    asked = Poll(bytes(WATCHER_BYTES), 0, [WatchSegment((mine,), scope=scope) for scope in (mine, (b"", b""))])
+    poll = unpack_poll(authorizer.admit(caller("app"), "kv.watch", pack_poll(asked)))
+    assert [(part.is_denied, part.scope) for part in poll.segments] == [(False, mine), (True, (b"", b""))]
+
+
 @pytest.mark.parametrize(
     ("quota", "expected"),
     [

@@ -74,3 +74,12 @@ def test_a_coverage_is_complete_as_soon_as_its_ranges_have_every_wanted_key():
             coverage.add(ranges := some_ranges())
             added += ranges
             assert coverage.is_complete == all(KeyRanges.of(added).covers(*span) for span in wanted)
+
+
+def test_the_complement_has_exactly_the_other_keys():
+    rng, bounds = Random(0), [b"", b"a", b"b", b"c", b"d"]
+    for _ in range(200):
+        ranges = KeyRanges.of((rng.choice(bounds), rng.choice(bounds)) for _ in range(rng.randrange(4)))
+        others = ranges.complement()
+        assert others == KeyRanges.of(others)
+        assert all(bool(ranges.span_of(key)) != bool(others.span_of(key)) for key in bounds)

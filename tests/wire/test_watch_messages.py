@@ -1,13 +1,18 @@
-"""The versions and previous values in a watch's poll and in its reply."""
+"""The versions, previous values and reports on transactions in a watch's poll and in its reply."""
 
 from __future__ import annotations
+
+from contextlib import suppress
+from random import Random
 
 import pytest
 
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import (
     WATCHER_BYTES,
+    NamedTransaction,
     Poll,
+    TransactionReport,
     WatchSegment,
     WatchUpdate,
     pack_poll,
@@ -40,3 +45,28 @@ def test_a_reply_is_malformed_unless_it_has_them_for_all_changes_or_for_none(fie
 def test_a_poll_requests_previous_values_only_if_its_watcher_wants_them(wants_previous):
     poll = Poll(bytes(WATCHER_BYTES), 1000, [WatchSegment(((b"a", b"b"),))], wants_previous)
     assert unpack_poll(pack_poll(poll)) == poll
+
+
+@pytest.mark.parametrize("wants_previous", [False, True])
+def test_only_the_segments_of_mirrors_have_a_scope(wants_previous):
+    ranges = ((b"a", b"b"),)
+    segments = [WatchSegment(ranges), WatchSegment(ranges, scope=(b"", b""), is_probe=True)]
+    poll = Poll(bytes(WATCHER_BYTES), 1000, segments, wants_previous)
+    assert unpack_poll(pack_poll(poll)) == poll
+
+
+def test_reports_survive_a_round_trip_and_a_damaged_one_is_at_most_malformed():
+    rng, named = Random(0), [NamedTransaction(2**64 - 1, 0, 2, ((b"a", b""),)), NamedTransaction(1, 2, 0, ())]
+    reports = [
+        None,
+        TransactionReport([]),
+        TransactionReport(named, True, frozenset()),
+        TransactionReport(named, False, frozenset({1, 9}), True),
+    ]
+    packed = pack_updates([WatchUpdate(CHANGES, report=report) for report in reports])
+    assert [update.report for update in unpack_updates(packed)] == reports
+    for _ in range(500):
+        damaged = bytearray(packed)
+        damaged[rng.randrange(len(packed))] = rng.randrange(256)
+        with suppress(MalformedFrame):
+            unpack_updates(bytes(damaged))

@@ -63,6 +63,18 @@ class KeyRanges:
         """Whether the set has every key of [start, end), which must not be empty."""
         return next(self.clip(start, end), None) == (start, end)
 
+    def complement(self) -> KeyRanges:
+        """All other keys."""
+        gaps: list[Span] = []
+        gap_start = b""
+        for start, end in self.spans:
+            if start:
+                gaps.append((gap_start, start))
+            if not end:
+                return KeyRanges(tuple(gaps))
+            gap_start = end
+        return KeyRanges((*gaps, (gap_start, b"")))
+
     def pack(self) -> bytes:
         return COUNT.pack(len(self.spans)) + pack_strings([key for span in self.spans for key in span])
 

@@ -68,6 +68,37 @@ class WatchSegment:
     # The group's replicas, included if the watcher may not have their addresses.
     addresses: tuple[str, ...] = ()
     is_denied: bool = False  # Set by the server itself if the caller may not read all of the ranges.
+    # Only a mirror's poll has these two. `scope` is its whole range, and requests a `TransactionReport`.
+    scope: Span | None = None
+    is_probe: bool = (
+        False  # Whether the report should cover all transactions, and not only those that it names.
+    )
+
+    @property
+    def is_arriving(self) -> bool:
+        """Whether the watcher has followed a migration, and has had no update from its target yet."""
+        return self.cursor is not None and self.cursor.epoch != 0
+
+
+class NamedTransaction(NamedTuple):
+    """A committed transaction, and which of an update's changes it has made."""
+
+    id: int
+    position: int  # The position of its first change in the update.
+    changes: int  # The number of its changes there, which are consecutive.
+    spans: Sequence[Span]  # The ranges of the scope in which it may have more changes.
+
+
+class TransactionReport(NamedTuple):
+    """What a mirror needs to show whole transactions (`client/mirrors/holds.py`)."""
+
+    transactions: Sequence[NamedTransaction] = ()  # They are in the order of their positions.
+    has_unnamed: bool = False  # Whether the changes may belong to other transactions too.
+    # The ids of the named transactions that still have to write in the update's ranges. It is None unless the
+    # update reaches the replica's state, in which the group serves those ranges.
+    prepared: frozenset[int] | None = None
+    # Whether that state follows a read barrier, and `prepared` is not limited to the named transactions.
+    is_probed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +116,11 @@ class WatchUpdate:
     previous: Sequence[bytes] = ()  # The packed previous value of each change, if the poll requested them.
     # If this is not 0, `segments` has only the polled one, which is confirmed as of this long before the reply.
     proof_age_ms: int = 0
+    report: TransactionReport | None = None  # Only a segment with a scope gets one.
+
+    def ranges_of(self, polled: WatchSegment) -> tuple[Span, ...]:
+        """The ranges whose changes or pairs this update has."""
+        return polled.ranges if self.reset is None else (self.reset,)
 
 
 class Packer:
@@ -126,6 +162,18 @@ class Packer:
             deleted_bit = 1 if value is None else 0
             self.numbers.append(index << 1 | deleted_bit)
             self.strings += (key, value or b"")
+
+    def report(self, report: TransactionReport | None) -> None:
+        self.numbers.append(report is not None)
+        if report is None:
+            return
+        prepared = sorted(report.prepared or ())
+        self.numbers += (report.has_unnamed, report.is_probed, report.prepared is not None)
+        self.numbers += (len(prepared), len(report.transactions), *prepared)
+        for transaction in report.transactions:
+            self.numbers += (transaction.id, transaction.position, transaction.changes, len(transaction.spans))
+            for span in transaction.spans:
+                self.strings += span
 
 
 class Unpacker:
@@ -196,6 +244,18 @@ class Unpacker:
         ]
         return WatchUpdate(changes, cursor, tuple(segments), reset, bool(is_lost), bool(is_denied))
 
+    def report(self) -> TransactionReport | None:
+        (has_report,) = self.numbers(1)
+        if not has_report:
+            return None
+        has_unnamed, is_probed, has_prepared, prepared_count, transaction_count = self.numbers(5)
+        prepared = frozenset(self.numbers(prepared_count)) if has_prepared else None
+        transactions = []
+        for _ in range(transaction_count):
+            transaction_id, position, changes, span_count = self.numbers(4)
+            transactions.append(NamedTransaction(transaction_id, position, changes, self.spans(span_count)))
+        return TransactionReport(transactions, bool(has_unnamed), prepared, bool(is_probed))
+
 
 class Poll(NamedTuple):
     """A watcher's long-poll request."""
@@ -212,6 +272,11 @@ def pack_poll(poll: Poll) -> bytes:
     packer.strings.append(poll.watcher)
     for segment in poll.segments:
         packer.segment(segment)
+    if any(segment.scope for segment in poll.segments):
+        # A server of 0.18 takes these strings as a request for previous values, which the clerk ignores.
+        for segment in poll.segments:
+            packer.numbers += (segment.scope is not None, segment.is_probe)
+            packer.strings += segment.scope or ()
     if poll.wants_previous:
         packer.strings.append(b"previous")
     return packer.packed()
@@ -225,6 +290,11 @@ def unpack_poll(data: bytes) -> Poll:
     if len(watcher) != WATCHER_BYTES:
         raise MalformedFrame(f"the name of a watcher must have {WATCHER_BYTES} bytes")
     requested = [unpacker.segment() for _ in range(segments)]
+    if not unpacker.is_exhausted:
+        for position, segment in enumerate(requested):
+            has_scope, is_probe = unpacker.numbers(2)
+            if has_scope:
+                requested[position] = replace(segment, scope=unpacker.spans(1)[0], is_probe=bool(is_probe))
     wants_previous = unpacker.has_strings
     return Poll(watcher, wait_ms, requested, wants_previous)
 
@@ -235,14 +305,19 @@ def pack_updates(updates: Sequence[WatchUpdate]) -> bytes:
     packer.numbers.append(len(updates))
     for update in updates:
         packer.update(update)
-    # Versions, previous values and the proofs' ages follow all updates.
+    # Versions, previous values, the proofs' ages and the reports follow all updates.
     ages = [update.proof_age_ms for update in updates]
-    if any(ages) or any(update.versions or update.previous for update in updates):
+    has_reports = any(update.report for update in updates)
+    has_ages = has_reports or any(ages)
+    if has_ages or any(update.versions or update.previous for update in updates):
         for update in updates:
             packer.numbers += (len(update.versions), len(update.previous), *update.versions)
             packer.strings += update.previous
-    if any(ages):
+    if has_ages:
         packer.numbers += ages
+    if has_reports:
+        for update in updates:
+            packer.report(update.report)
     return packer.packed()
 
 
@@ -265,7 +340,11 @@ def unpack_updates(data: bytes) -> list[WatchUpdate]:
     if unpacker.is_exhausted:
         return updates
     ages = unpacker.numbers(count)
-    return [replace(update, proof_age_ms=age) for update, age in zip(updates, ages, strict=True)]
+    reports = [None] * count if unpacker.is_exhausted else [unpacker.report() for _ in updates]
+    return [
+        replace(update, proof_age_ms=age, report=report)
+        for update, age, report in zip(updates, ages, reports, strict=True)
+    ]
 
 
 def pack_token(cluster: str, span: Span, segments: Sequence[WatchSegment]) -> bytes:

@@ -226,11 +226,13 @@ def apply_fast_path(  # Hot path: runs twice per participant.
             if isinstance(participant, Participant):
                 participant = PackedPrepared.from_participant(participant)
             if isinstance(participant, PackedPrepared):
+                after = batch.token_bound
                 if details is None:
                     batch.write(participant.writes, participant.values)
                 else:
                     with details.cross_group(session, participant.first_number, participant.writes):
                         batch.write(participant.writes, participant.values)
+                batch.record_commit(after, session, participant.participant_list)
                 lock_table.remove(participant.writes, participant.reads, ())
                 encoded = participant.encode_committed()
                 changes[prefix + number.to_bytes(8, "big")] = encoded

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from math import inf
 
 from shardkv.raft.sessions import SessionClock, SessionEntry
@@ -124,11 +124,13 @@ class GroupShardStore:
         else:
             details.record_vote(session, participant.number, participant_list, participant.writes)
 
-    def committing(self, participant: Participant) -> AbstractContextManager[None]:
-        details = self._batch.details
-        if details is None:
-            return NOT_RECORDED
-        return details.cross_group(participant.session, participant.participant_list.first, participant.writes)
+    @contextmanager
+    def committing(self, participant: Participant) -> Iterator[None]:
+        details, after = self._batch.details, self._batch.token_bound
+        session, participants, keys = participant.session, participant.participant_list, participant.writes
+        with NOT_RECORDED if details is None else details.cross_group(session, participants.first, keys):
+            yield
+        self._batch.record_commit(after, session, participants)
 
     def committing_member(
         self, participant: Participant, label: bytes, keys: Collection[bytes]

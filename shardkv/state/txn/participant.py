@@ -282,6 +282,13 @@ class PackedPrepared:
         """The number of the transaction's first participant."""
         return int.from_bytes(self.header[8:16], "little")
 
+    @property
+    def participant_list(self) -> ParticipantList:  # Hot path: runs per participant.
+        count = int.from_bytes(self.header[16:18], "little")
+        span_lengths = self.lengths[: 8 * count]
+        span_strings = self.names[: sum(array("I", span_lengths))]
+        return ParticipantList(self.first_number, (), span_lengths + span_strings, count)
+
     def encode(self) -> bytes:  # Hot path: runs per participant.
         """The same bytes as `Participant.encode`.
 
@@ -333,7 +340,7 @@ class ShardStore(Protocol):
         """Tell the change log that the participant votes yes."""
 
     def committing(self, participant: Participant) -> AbstractContextManager[None]:
-        """Tell the change log that the puts of this block commit the participant."""
+        """Tell the change log and mirrors that the puts of this block commit the participant."""
 
     def committing_member(
         self, participant: Participant, label: bytes, keys: Collection[bytes]

@@ -42,6 +42,7 @@ from shardkv.wire.kv.frames import (
 from shardkv.wire.kv.separate_writes import NO_LABEL
 from shardkv.wire.kv.short_ttls import body_has_short_ttl
 from shardkv.wire.kv.transactions import (
+    HEADER,
     MAX_RANGE_BYTES,
     MAX_RANGE_PAIRS,
     MAX_RANGES_BYTES,
@@ -293,6 +294,7 @@ class SingleGroupTransactions:
                     self._batch.write(own_keys, own_values)
         else:
             self._batch.write(written, values)
+        self._batch.record_transactions([HEADER.unpack_from(each)[2] for each in transactions])  # Their writes.
         self._expiry.clear(primary, written)
         self._outcomes[Status.OK] += len(transactions)
         return read_bytes
@@ -375,6 +377,8 @@ class SingleGroupTransactions:
         details = None if are_alone else batch.details
         with NOT_RECORDED if details is None else details.single_group(outcome.changes):
             batch.write(keys, values)
+            if not are_alone:
+                batch.record_transactions([len(keys)])
             for descriptor in shards:
                 if descriptor.state is State.LENDING:
                     self._journal_changes(descriptor, outcome.changes)

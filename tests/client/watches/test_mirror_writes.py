@@ -266,14 +266,13 @@ async def test_a_listing_that_arrives_before_the_reply_shows_the_deletion_too(wo
 
 @pytest.mark.costly
 @one_replica
-async def test_the_read_after_a_listing_is_repeated_until_it_succeeds(world: World) -> None:
+async def test_an_unlisted_write_is_checked_once_the_group_is_back(world: World) -> None:
     scene = await Scene().open(world)
     await scene.stop_watch()
     await scene.mirror.put_if("a/k", "own", 0)
     await scene.other.delete("a/k")
     await scene.hold_a_listing()
     await world.crash(world.of(1)[0])
-    scene.polls.clear()
     scene.events.set()
     await asyncio.sleep(scene.clerk.timeout + 5)
     await world.start(world.of(1)[0])
@@ -281,15 +280,13 @@ async def test_the_read_after_a_listing_is_repeated_until_it_succeeds(world: Wor
 
 
 @one_replica
-async def test_a_deletion_that_no_event_confirms_is_dropped_by_the_next_listing(world: World) -> None:
+async def test_a_deletion_that_no_event_confirms_is_dropped_after_a_listing(world: World) -> None:
     scene = await Scene().open(world)
     await scene.stop_watch()
     await scene.mirror.delete_if("a/old", scene.first_version)
-    for remaining in (1, 0):
-        await scene.stop_watch()
-        await scene.lose_changes()
-        await scene.catch_up()
-        assert len(scene.mirror._feed.own_writes.ahead) == remaining
+    await scene.lose_changes()
+    await scene.catch_up()
+    assert not scene.mirror._feed.own_writes.ahead
 
 
 # ---- The age of an own write that a listing lacks
@@ -298,8 +295,8 @@ MAX_AGE = 3.0
 
 
 async def delete_own_write_unnoticed(scene: Scene) -> None:
-    """Write and delete "a/k" so that the watch gets no event, and hold back the mirror's read of the key."""
-    scene.mirror._feed._read_key = scene.unsent_reads = mock.Mock()
+    """Write and delete "a/k" so that the watch gets no event, and hold back the mirror's probe of the key."""
+    scene.mirror._feed._probe = mock.Mock()
     await scene.stop_watch()
     scene.writing = asyncio.create_task(scene.mirror.put_if("a/k", "own", 0))
     while not await scene.other.delete("a/k"):
@@ -310,21 +307,20 @@ async def delete_own_write_unnoticed(scene: Scene) -> None:
         await asyncio.sleep(SOON)
 
 
-async def finish_read(scene: Scene) -> None:
-    """Send the mirror's read of the key, while its watch gets no replies."""
-    scene.events.clear()
-    PairFeed._read_key(scene.mirror._feed, *scene.unsent_reads.call_args.args)
+async def send_probe(scene: Scene) -> None:
+    del scene.mirror._feed._probe
+    scene.mirror._feed._probe()
     await asyncio.sleep(SOON)
 
 
 @one_replica
-async def test_a_mirror_is_stale_until_a_read_shows_that_its_own_write_was_deleted(world: World) -> None:
+async def test_a_mirror_is_stale_until_a_probe_shows_that_its_own_write_was_deleted(world: World) -> None:
     scene = await Scene().open(world, MAX_AGE)
     await delete_own_write_unnoticed(scene)
     await asyncio.sleep(MAX_AGE)
     with pytest.raises(Stale):
         scene.mirror.get("a/k")
-    await finish_read(scene)
+    await send_probe(scene)
     assert "a/k" not in scene.mirror
 
 
@@ -339,18 +335,18 @@ async def test_a_late_reply_does_not_show_a_write_that_was_deleted_long_ago(worl
     assert await scene.writing
     with pytest.raises(Stale):
         scene.mirror.get("a/k")
-    await finish_read(scene)
+    await send_probe(scene)
     assert "a/k" not in scene.mirror
 
 
 @one_replica
-async def test_a_read_that_finds_a_later_write_leaves_the_mirror_stale_until_its_event(world: World) -> None:
+async def test_a_later_write_of_an_unlisted_key_leaves_the_mirror_stale_until_its_event(world: World) -> None:
     scene = await Scene().open(world, MAX_AGE)
     await delete_own_write_unnoticed(scene)
     await asyncio.sleep(MAX_AGE)
     scene.events.clear()
     await scene.other.put("a/k", "later")
-    await finish_read(scene)
+    await send_probe(scene)
     with pytest.raises(Stale):
         scene.mirror.get("a/k")
     scene.events.set()
@@ -364,7 +360,7 @@ async def test_a_recent_write_that_a_listing_lacks_does_not_make_the_mirror_stal
     await asyncio.sleep(100)
     await delete_own_write_unnoticed(scene)
     await asyncio.sleep(SOON)
-    assert scene.unsent_reads.called and scene.mirror["a/k"] == b"own"
+    assert scene.mirror._feed._awaited and scene.mirror["a/k"] == b"own"
 
 
 # ---- Waiting

@@ -243,6 +243,6 @@ def test_a_mirror_applies_resets_in_place_and_agrees_with_a_dict() -> None:
             else:
                 events.append(Change(key, value, None, 0))
                 model = {other: kept for other, kept in (model | {key: value}).items() if kept is not None}
-        feed._receive(mock.Mock(take=mock.Mock(return_value=events), is_complete=False))
+        feed._apply(events)
         assert feed.pairs is pairs and feed.count == len(model)
         assert {key: value for key, (value, _) in pairs.items()} == model

@@ -14,6 +14,7 @@ Begin with `soak.py`.
     disaster_soak.py       recoveries and losses in the middle of changes of the map
     version_soak.py        versions and resumed watches, through upgrades and disasters
     undo_soak.py           `history` from any time, and `undo` through outages while keys expire
+    mirror_soak.py         mirrors, which must show whole transactions
     users_soak.py          users that lose permissions during partitions, restarts and recoveries
     verify_soak.py         `shardkv verify` under the faults of `soak.py`, which must raise no alarm
     raft_soak.py           one Raft group, with its log on a disk

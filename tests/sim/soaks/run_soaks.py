@@ -31,6 +31,7 @@ SOAKS = {
     "liveness": Soak("tests.majority.liveness.soak"),
     "version": Soak("tests.sim.soaks.version_soak"),
     "undo": Soak("tests.sim.soaks.undo_soak"),
+    "mirror": Soak("tests.sim.soaks.mirror_soak"),
     "disaster": Soak("tests.sim.soaks.disaster_soak"),
     "lane": Soak("tests.sim.soaks.lane_soak"),
     "queue": Soak("tests.sim.soaks.queue_soak"),

@@ -27,6 +27,7 @@ SOAKS = {
     "lane": "tests.sim.soaks.lane_soak",
     "lease": "tests.sim.soaks.lease_soak",
     "liveness": "tests.majority.liveness.soak",
+    "mirror": "tests.sim.soaks.mirror_soak",
     "node": "tests.sim.soaks.node_soak",
     "queue": "tests.sim.soaks.queue_soak",
     "raft": "tests.sim.soaks.raft_soak",

@@ -11,6 +11,7 @@ import pytest
 from shardkv import AsyncMirror, AsyncShardClerk
 from shardkv.shardctrler.client import AdminRefused
 from tests.helpers.cases import cases
+from tests.sim.soaks import mirror_soak
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly
@@ -122,3 +123,8 @@ def test_mirrors_keep_their_guarantees(seed: int) -> None:
             check.cancel()
 
     scenario()
+
+
+@pytest.mark.parametrize("seed", cases(range(6), fast=1))
+def test_mirrors_show_whole_transactions_under_faults(seed: int) -> None:
+    assert mirror_soak.run_seed(seed)["states of a mirror"] > 20

@@ -26,6 +26,7 @@ SEEDS = {
     "lane": 0,
     "lease": 0,
     "liveness": 1,
+    "mirror": 0,
     "node": 0,
     "queue": 0,
     "raft": 0,
