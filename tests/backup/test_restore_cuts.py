@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.backup.restoring.layout import _cuts_by_size
-from shardkv.backup.restoring.slices import Slice
+from shardkv.backup.restoring.assignment import cuts_by_size
+from shardkv.backup.restoring.placement import Slice
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 
 HALF = BALANCER_OPTIONS.split_bytes // 2
@@ -30,4 +30,4 @@ CONFIG = SimpleNamespace(lookup=lambda key: SimpleNamespace(id=key[0]))
 )
 def test_a_shard_is_cut_from_the_size_at_which_the_balancer_splits(sizes, cuts):
     slices = [Slice(start, min_bytes=1, max_bytes=size) for start, size in sizes.items()]
-    assert _cuts_by_size(CONFIG, slices) == cuts
+    assert cuts_by_size(CONFIG, slices) == cuts
