@@ -57,7 +57,8 @@ class TypedJson(Generic[V]):
 
     To keep unknown fields, give the model `extra="allow"`. To discard one, remove it in a `before` validator.
     A dataclass cannot keep them, not even inside such a model. If a model has its own `__init__`, any key
-    that a validator drops counts as unknown too, so use `model_post_init` instead.
+    that a validator drops counts as unknown too, so use `model_post_init` instead. A type with an `Iterable`
+    raises DecodeError for an unknown field of an inner object.
 
     A write raises TypeError for a value of another type, and ValueError for one that is invalid or would not
     read back equal in every field, whatever its `==` says. It then sends nothing. These values need a setting
@@ -112,6 +113,12 @@ class TypedJson(Generic[V]):
         # The check would use up the iterators of a lazy value.
         checked = self._validate(validated) if self._schema.is_lazy else value
         if (field := self._unknown_field(validated, checked)) is not None:
+            if self._schema.is_lazy and not self._drops_only_outermost_keys(validated):
+                # An iterator creates its items later, so none of them could be guarded.
+                raise ValueError(
+                    f"{self!r} has an iterator, whose items could lose the unknown field {field!r}: add that "
+                    "field, or declare a list instead"
+                )
             on_partial_read(self._affected_parts(validated, value), field)
         return value
 
@@ -120,16 +127,20 @@ class TypedJson(Generic[V]):
         parts = list(parts_with_fields(value))
         if len(parts) <= 1:
             return parts
-        second = self._validate(data)
-        stored, kept = json.loads(data), json.loads(self._rewrite(second))
-        is_root_model = getattr(value, "__pydantic_root_model__", False)
-        if isinstance(stored, dict) and isinstance(kept, dict) and not is_root_model:
-            outermost_keys = stored.keys() - kept.keys()
-            if _missing_keys(stored, kept).total() == len(outermost_keys):
-                return parts[:1]
+        if self._drops_only_outermost_keys(data):
+            return parts[:1]
         # A part that each decoding returns, such as a field's default, also belongs to complete values.
-        shared = {id(part): part for part in parts_with_fields(second)}
+        shared = {id(part): part for part in parts_with_fields(self._validate(data))}
         return [part for part in parts if part is value or id(part) not in shared]
+
+    def _drops_only_outermost_keys(self, data: bytes) -> bool:
+        """Return whether `data` is an object, and the objects inside it have no unknown field."""
+        value = self._validate(data)
+        stored, kept = json.loads(data), json.loads(self._rewrite(value))
+        is_root_model = getattr(value, "__pydantic_root_model__", False)
+        if is_root_model or not (isinstance(stored, dict) and isinstance(kept, dict)):
+            return False
+        return _missing_keys(stored, kept).total() == len(stored.keys() - kept.keys())
 
     def _read(self, data: bytes) -> tuple[V, bytes]:
         """Return the value, and the JSON that was validated."""

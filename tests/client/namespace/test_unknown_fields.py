@@ -429,3 +429,16 @@ def test_a_mirror_replaces_no_record_that_it_has_read_partly(shardkv_clerk):
         shardkv_clerk.put("k", '{"logins":7}')
         assert mirror.wait(lambda: mirror["k"].logins == 7, 30)
         assert mirror.put_if("k", NEW, mirror.get_entry("k").version)
+
+
+def test_an_iterator_yields_no_item_that_has_lost_a_field():
+    item = create_model("Item", name=str)
+    for value_type, template in [
+        (Iterable[item], b"[%b]"),
+        (create_model("Outer", items=Iterable[item]), b'{"items":[%b]}'),
+    ]:
+        codec = TypedJson(value_type)
+        complete = codec.decode(template % b'{"name":"a"}')
+        assert list(getattr(complete, "items", complete)) == [item(name="a")]
+        with pytest.raises(ValueError, match="could lose the unknown field 'colour'"):
+            codec.decode(template % b'{"name":"a","colour":"red"}')
