@@ -58,6 +58,7 @@ OPENING_SHARE = 0.3
 WAIT_SHARE = 0.5  # The same for the wait before an opening.
 # After a leader has not replied, or does not know the call, its group gets no read fences for this long.
 SUSPENSION_SECONDS = 2.0
+MIN_PATIENCE_SECONDS = 0.1  # A request with less time says nothing about the leader if it times out.
 
 Values = dict[bytes, bytes | None]
 Part = tuple[list[bytes], list[Span]]  # The keys and ranges of one group.
@@ -146,11 +147,13 @@ class ReadFenceClient:
         return [task.result() for task in tasks]
 
     async def _send(self, gid: Gid, request: FenceRequest, deadline: float) -> FenceReply:
+        is_hasty = deadline - self.calls.now() < MIN_PATIENCE_SECONDS
         try:
             reply = FenceReply.unpack(await self.calls.call_leader(gid, METHOD, request.pack(), deadline))
         except (Retriable, BadRequest, MalformedFrame) as error:
             is_busy = isinstance(error, Retriable) and error.retry_after > 0
-            if not is_busy and request.action not in CLOSES:
+            was_cut_short = is_hasty and self.calls.now() >= deadline
+            if not (is_busy or was_cut_short) and request.action not in CLOSES:
                 self._suspended_until[gid] = self.calls.now() + SUSPENSION_SECONDS
             return NO_REPLY
         except ShardKVError:

@@ -1,5 +1,6 @@
 """The holds of read fences (`reads/read_fences.py`): short shared locks in the leader's memory, which make it
-likely that the keys do not change before a fence is closed. Safety needs none of this.
+likely that the keys do not change before a fence is closed. Safety never needs a hold to last. But while one
+is `standing`, no write to its keys may be proposed, because `Action.CLOSE_HOLD` confirms that.
 
 A held write does not wait here. It is rejected with `LOCKED` and retried by its clerk, so that it delays no
 other write of its frame or its connection. That retry passes all younger holds, because a distant clerk may
@@ -96,7 +97,7 @@ class FenceHolds:
         self._charged_until = self._loop.time()
         self._delay_began_at = 0.0  # When `_delaying` last ceased to be empty.
         self._budget = TokenBucket(OPTIONS.share, OPTIONS.burst_seconds, self._charged_until)
-        self._last_delay_seconds = 0.0  # How long it stayed so the time before, up to `burst_seconds`.
+        self._last_delay_seconds = 0.0  # How long the previous delay lasted, up to `burst_seconds`.
         self._is_round_open = False
         self._next_round_at: float | None = None  # All waiting readers are told this one time.
         # For each connection on probation, the fence that it has not closed, and the end of the probation.

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from shardkv.client.errors import PermissionDenied, TransactionConflict, TransactionMisused
+from shardkv.client.errors import DeadlineExceeded, PermissionDenied, TransactionConflict, TransactionMisused
 from shardkv.client.txn.read_fences import ReadSet
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.read_fences import MAX_READ_BYTES, METHOD
@@ -173,6 +173,17 @@ async def test_a_clerk_that_cannot_reach_a_leader_reads_from_its_followers(world
 
     await read()
     assert len(await repeat([read], 1)) > 20
+
+
+@with_two_groups
+async def test_a_call_with_too_little_time_costs_no_other_call_its_read_fence(world):
+    clerk = await ready_clerk(world)
+    with suppress(DeadlineExceeded):
+        await clerk.read_atomic(KEYS, timeout=0.001)
+    await asyncio.sleep(0.1)
+    calls = calls_of(world, clerk)
+    await clerk.read_atomic(KEYS)
+    assert calls == [METHOD] * 4
 
 
 @with_two_groups
