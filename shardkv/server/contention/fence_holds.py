@@ -48,8 +48,9 @@ class HoldOptions:
 
     # The share of the time for which holds may delay writes. A write loses somewhat more, until its next retry.
     share: float = 0.25
-    # A delay is charged this much beyond its duration, because that is a clerk's shortest backoff.
-    retry_seconds: float = 0.002
+    # A delay is charged this much beyond its duration, for a clerk's shortest backoff and its second request.
+    # On a fast network, those cost a writer more than the hold itself.
+    retry_seconds: float = 0.0045
     # An idle group saves up this much time.
     burst_seconds: float = 0.01
     # With more debt than this, not even an urgent opening gets a hold.
