@@ -63,6 +63,11 @@ class ExtendedCore(ClerkCore):
         await self.read_history(probe, timeout)
         return probe.behind_seconds
 
+    def leave_locks_to_expire(self) -> None:
+        """Keep `close` from releasing the locks, unless the program itself has already called it."""
+        if not self._closed:
+            self.keep_alive.leave_locks_to_expire()
+
     async def release_at_exit(self) -> None:
         await self.keep_alive.release_at_exit(CLOSE_SECONDS)
 

@@ -65,7 +65,7 @@ class Binding:
             self._shutdown_hook = None
             await _wait_for_other_generators(timeout)
             await asyncio.gather(*self._closing, return_exceptions=True)
-            self.clerk_core.keep_alive.leave_locks_to_expire()  # The program has not closed the clerk.
+            self.clerk_core.leave_locks_to_expire()
             await self.close()
             await self._dialer.close()  # The shutdown may have cancelled an earlier `close` halfway.
 
