@@ -37,7 +37,7 @@ STEPS = 5
 class Scenario:
     def __init__(self, seed: int, rng: Random) -> None:
         self.rng, self.counts = rng, Counter[str]()
-        self.world = World(seed, Settings(controllers=1, replicas=rng.choice([1, 1, 3]), shards=4))
+        self.world = World(seed, Settings(controllers=1, replicas=rng.choice([1, 1, 3]), shards=4, twins=True))
         self.written: dict[bytes, list[bytes]] = {}  # The keys of each transaction, by its value.
 
     async def run(self) -> Counter[str]:
@@ -51,7 +51,7 @@ class Scenario:
         await self.undo_mistake()
         world.check_failures()
         await world.close()
-        return self.counts
+        return self.counts + world.twins.counts
 
     async def disturb(self) -> None:
         faults = Faults(self.world, self.rng, WITHOUT, change_rate=0.5)

@@ -32,6 +32,7 @@ SEEDS = {
     "raft": 0,
     "shared": 1,
     "strike": 1,
+    "undo": 0,
     "users": 1,
     "verify": 0,
     "version": 1,
