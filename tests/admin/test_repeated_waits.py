@@ -115,7 +115,9 @@ async def test_a_dead_group_fails_the_waits_that_concern_it(world):
     move = "move", str(shard.id), "3"
     # The leave moves nothing itself, but group 1 has the only data of the shard.
     for command in move, move, ("leave", "1"), ("leave", "1"), ("rebalance",):
-        assert_refused(await console.type("admin", *command, *SHORT_WAIT), 3, "not every shard serves")
+        done = await console.type("admin", *command, *SHORT_WAIT)
+        assert_refused(done, 3, "not every shard serves")
+        assert "`shardkv admin status` shows which" in done.stderr
 
 
 @mock.patch("shardkv.cli.shared.progress.CHANGED_SECONDS", 0)  # This interval is on the real clock.
