@@ -18,12 +18,13 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Iterable
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
 from zlib import crc32
 
 from shardkv.wire.kv.frames import EXPIRE, WITH_TTL, MalformedFrame
+from shardkv.wire.kv.separate_writes import MARKS, Write, strip_marks
 from shardkv.wire.kv.transactions import MAX_PART_KEYS, MAX_PARTS
 
 METHOD = "kv.reserve"
@@ -91,7 +92,9 @@ def write_checksum(kind: int, key: bytes, value: bytes) -> int:
     return crc32(value, key_checksum)
 
 
-def pack_checksums(writes: Iterable[tuple[int, bytes, bytes]]) -> bytes:
+def pack_checksums(writes: Sequence[Write]) -> bytes:
+    if writes and writes[0][0] & MARKS:  # A leader sees separate writes without their marks.
+        writes, _ = strip_marks(writes)
     checksums = [write_checksum(kind, key, value) for kind, key, value in writes]
     return CHECKSUMS_TAG + array("I", checksums).tobytes()
 

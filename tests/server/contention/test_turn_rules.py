@@ -12,8 +12,10 @@ from shardkv.server.contention.reservations import KEY_OVERHEAD_BYTES, MIN_RESER
 from shardkv.server.contention.turn_contender import Needs
 from shardkv.server.contention.turn_fairness import FREE_SECONDS, PROBATION_SECONDS, QUANTUM_SECONDS, TICKET_GAP
 from shardkv.state import commands
-from shardkv.wire.kv.frames import ABANDON, FORBIDDEN, GET, PUT, RENEW, TRANSACT, Limits
-from shardkv.wire.kv.transactions import pack
+from shardkv.wire.kv.frames import ABANDON, EXPIRE, FORBIDDEN, GET, PUT, RENEW, TRANSACT, TRANSACT_FULL, Limits
+from shardkv.wire.kv.separate_writes import mark_members
+from shardkv.wire.kv.transactions import Body, pack
+from shardkv.wire.kv.ttl import pack_ttl
 from shardkv.wire.kv.turns import (
     MAX_TICKET,
     POLL_SECONDS,
@@ -337,6 +339,15 @@ async def test_a_guard_aborts_conflicting_prepares_except_the_announced_commit(n
     assert aborted() == [own, other], "the next attempt has a whole guard again"
     await leader.commit("holder")
     assert aborted() == [], "without checksums, any transaction may be the holder's"
+
+
+@in_virtual_time
+async def test_a_guard_lets_its_holders_separate_writes_pass():
+    members = [[(EXPIRE, b"a", pack_ttl(5000))], [(PUT, b"a", b"1"), (PUT, b"b", b"2")]]
+    leader, own = Leader(), Body(writes=tuple(mark_members(members)))
+    await leader.send("holder", GUARD, needs=body("ab"))
+    await leader.commit("holder", own)
+    assert (await leader.hold(TRANSACT_FULL, b"a", pack(own))).done()
 
 
 @in_virtual_time
