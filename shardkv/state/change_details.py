@@ -10,7 +10,8 @@ last announcement is its time. The rows of its changes cannot serve for that, be
 whenever it learns the decision. The keys are locked from the vote until then, so this time keeps the order of
 each key's changes.
 
-Separate writes (`wire/kv/separate_writes.py`) are recorded as if each member had been committed by itself.
+Separate writes (`wire/kv/separate_writes.py`) are recorded as if each member had been committed by itself,
+except that linked members are one transaction in two-phase commit.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from shardkv.state.expiry import Expiry
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.state.values import ValueBatch
-from shardkv.wire.kv.separate_writes import Write, span_of_label, strip_marks
+from shardkv.wire.kv.separate_writes import Write, name_of_label, span_of_label, strip_marks
 from shardkv.wire.kv.transactions import ParticipantList
 from shardkv.wire.kv.ttl import NO_EXPIRY
 from shardkv.wire.kv.watches import Span
@@ -85,8 +86,9 @@ class DetailRecorder:
 
     def record_member_votes(self, session: bytes, first_number: int, steps: Iterable[Write]) -> None:
         pairs = zip(*strip_marks(steps), strict=True)
-        for label in dict.fromkeys(label for (_, key, _), label in pairs if key.startswith(self._prefixes)):
-            self._current_row().announce(_id_of(session + label, first_number), *span_of_label(label))
+        labels = {name_of_label(label): label for (_, key, _), label in pairs if key.startswith(self._prefixes)}
+        for name, label in labels.items():
+            self._current_row().announce(_id_of(session + name, first_number), *span_of_label(label))
 
     @contextmanager
     def cross_group(self, session: bytes, first_number: int, keys: Collection[bytes]) -> Iterator[None]:

@@ -12,6 +12,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.resp.clerk import LEVEL_RETRY_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.transactions import PREPARES
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import (
@@ -162,6 +163,32 @@ def test_undo_takes_only_a_transaction_for_a_transaction(kind, outside):
         else:
             await clerk.undo("0/c", since=since)
             assert await proxy.connect().pipeline([["MGET", *keys], ["TTL", keys[0]]]) == [[b"right"] * 4, -1]
+
+    scenario()
+
+
+@pytest.mark.parametrize("later", [["INCR", "b"], ["MSET", "b", 2, "c", 2]], ids=lambda command: command[0])
+def test_a_period_that_begins_between_the_votes_has_the_later_writes_of_each_key(later):
+    @in_two_groups
+    async def scenario(world):
+        proxy, clerk = await start(world), world.clerk()
+        dispatcher = proxy.clerk._core.dispatcher
+        route = dispatcher.route
+
+        def delay_second_vote(operation, *arguments):
+            is_late = operation.kind in PREPARES and operation.key == b"0/z"
+            asyncio.get_running_loop().call_later(0.4 if is_late else 0, route, operation, *arguments)
+
+        dispatcher.route = delay_second_vote
+        before, commits = await quiet_moment(world), record_commits(proxy)
+        await proxy.connect().pipeline([["GET", "a"], ["MSET", "b", 1, "z", 1], later, *[["GET", "b"]] * 8])
+        await asyncio.sleep(1)
+        assert len(commits) == 1
+        since = max([change.time async for change in clerk.history("0/", since=before)]).timestamp() - 0.01
+        changes = [change async for change in clerk.history("0/", since=since)]
+        assert [change.value for change in changes if change.key == b"0/b"] == [b"1", b"2"]
+        await clerk.undo("0/", since=since)
+        assert await proxy.connect()("MGET", *"bcz") == [None] * 3
 
     scenario()
 

@@ -10,7 +10,7 @@ from shardkv.state.txn.participant import PREPARED, Participant
 from shardkv.state.txn.single_group import TOO_LARGE, evaluate, unpack_at_level
 from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import APPEND, DELETE, PUT, MalformedFrame
-from shardkv.wire.kv.separate_writes import mark_members, span_of_label
+from shardkv.wire.kv.separate_writes import mark_members, name_of_label, span_of_label
 from shardkv.wire.kv.transactions import (
     COUNTED_DELETE,
     MAX_PART_DELETES,
@@ -23,7 +23,7 @@ from shardkv.wire.kv.transactions import (
 )
 
 TRANSFER = [(PUT, b"b", b"1"), (DELETE, b"y", b"")]
-SEPARATE = Body(writes=tuple(mark_members([[(PUT, b"b", b"0")], TRANSFER])))
+SEPARATE = Body(writes=tuple(mark_members([[(PUT, b"a", b"0")], TRANSFER])))
 
 
 def deletes(count):
@@ -32,9 +32,17 @@ def deletes(count):
 
 def test_separate_writes_are_unpacked_as_plain_ones_with_labels():
     body = unpack(pack(SEPARATE))
-    assert body.writes == ((PUT, b"b", b"0"), *TRANSFER)
+    assert body.writes == ((PUT, b"a", b"0"), *TRANSFER)
     assert not body.labels[0] and body.labels[1] == body.labels[2]
     assert span_of_label(body.labels[1]) == (b"b", b"y\0")
+
+
+def test_only_linked_members_have_labels_with_the_same_name():
+    members = [[(PUT, bytes([key]), b"") for key in keys] for keys in b"d ab cd ae bc gh e f".split()]
+    labels = unpack(pack(Body(writes=tuple(mark_members(members))))).labels
+    spans = {name_of_label(label): span_of_label(label) for label in labels if label}
+    assert list(spans.values()) == [(b"a", b"e\0"), (b"g", b"h\0")]
+    assert len(set(labels)) == len(members) and not labels[-1]
 
 
 @pytest.mark.parametrize(
@@ -75,7 +83,7 @@ def test_damaged_bytes_are_parsed_or_malformed():
 
 def test_each_value_of_separate_writes_counts_towards_the_limit():
     appends = [(APPEND, b"a", b"x")] * 3
-    for writes, is_too_large in (appends, False), (mark_members([each] for each in appends), True):
+    for writes, is_too_large in (appends, False), (mark_members([[each] for each in appends]), True):
         body = unpack(pack(Body(writes=tuple(writes))))
         outcome = evaluate(body, lambda key: bytes(10), lambda start, end: (), 100, max_new_bytes=30)
         assert (outcome is TOO_LARGE) == is_too_large

@@ -1,16 +1,19 @@
 """Separate writes: many independent writes and small transactions that share one commit. This module is pure.
 
 The commit is validated and decided as a whole, like any transaction. But from `Feature.SEPARATE_WRITES` on, it
-takes effect as its members would one after the other. Each gives its keys new versions and watch events, and is
-a transaction of its own in the change log. An ordinary transaction leaves only the last value of each key.
+takes effect as its members would one after the other. Each gives its keys new versions, watch events and
+changes in the change log. An ordinary transaction leaves only the last value of each key.
 
 A bit in its kind marks each write of such a body (`transactions.py`):
 
     ALONE     the write is a member by itself
     LABELLED  the writes with the same label are one member; the value is: label length u32, label, argument
 
-A *label* has the member's number and the range of its written keys, because a participant of a two-phase commit
-may have only some of them.
+Members that write a common key are *linked*, also through others. A *label* has the member's number, and the
+range of the keys that it and its linked members write. A participant of a two-phase commit may have only some
+of those keys. The change log of such a commit identifies a transaction by that range, so linked members have
+one time there. If each had the time of its own participants' votes, a key's changes could be dated out of
+order. An undo reverts linked transactions together in any case.
 """
 
 from __future__ import annotations
@@ -34,10 +37,15 @@ def pack_label(number: int, first_key: bytes, last_key: bytes) -> bytes:
 
 
 def span_of_label(label: bytes) -> tuple[bytes, bytes]:
-    """The range [start, end) that covers a member's written keys. Raises MalformedFrame."""
+    """The range [start, end) that covers the written keys of linked members. Raises MalformedFrame."""
     _, length = unpack_fields(LABEL_HEADER, label, "a label without its header", has_tail=True)
     keys = label[LABEL_HEADER.size :]
     return keys[:length], keys[length:] + b"\0"
+
+
+def name_of_label(label: bytes) -> bytes:
+    """The label without its number. Only linked members have the same name."""
+    return label[LENGTH.size :]
 
 
 def labelled(write: Write, label: bytes) -> Write:
@@ -45,18 +53,34 @@ def labelled(write: Write, label: bytes) -> Write:
     return kind | LABELLED, key, LENGTH.pack(len(label)) + label + argument
 
 
-def mark_members(members: Iterable[Sequence[Write]]) -> list[Write]:  # Hot path: runs per write.
+def mark_members(members: Sequence[Sequence[Write]]) -> list[Write]:  # Hot path: runs per write.
     """The marked writes of a commit with these members."""
+    bounds = _bounds_of_linked_keys([writes for writes in members if len(writes) > 1])
     marked: list[Write] = []
     for number, writes in enumerate(members):
-        if len(writes) == 1:
-            ((kind, key, argument),) = writes
-            marked.append((kind | ALONE, key, argument))
-        else:
-            keys = [key for _, key, _ in writes]
-            label = pack_label(number, min(keys), max(keys))
+        kind, key, argument = writes[0]
+        if key in bounds:
+            label = pack_label(number, *bounds[key])
             marked += [labelled(write, label) for write in writes]
+        else:
+            marked.append((kind | ALONE, key, argument))
     return marked
+
+
+def _bounds_of_linked_keys(members: Iterable[Sequence[Write]]) -> dict[bytes, tuple[bytes, bytes]]:
+    """For each key of these members, the first and the last key of its linked members."""
+    linked: dict[bytes, list[bytes]] = {}  # Linked keys share one list.
+    for writes in members:
+        largest = max([linked.setdefault(key, [key]) for _, key, _ in writes], key=len)
+        for _, key, _ in writes:
+            if (others := linked[key]) is not largest:
+                largest += others
+                linked.update(dict.fromkeys(others, largest))
+    bounds: dict[bytes, tuple[bytes, bytes]] = {}
+    for key, keys in linked.items():
+        if key not in bounds:
+            bounds |= dict.fromkeys(keys, (min(keys), max(keys)))
+    return bounds
 
 
 def strip_marks(marked: Iterable[Write]) -> tuple[tuple[Write, ...], tuple[bytes, ...]]:  # Hot path.

@@ -42,6 +42,7 @@ from shardkv.state.write_context import (
 )
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import NO_SESSION, PREPARE_FULL, SETTLE, MalformedFrame, Section
+from shardkv.wire.kv.separate_writes import name_of_label
 from shardkv.wire.kv.transactions import (
     MAX_GROUP_BYTES,
     MAX_PARTICIPANT_BYTES,
@@ -138,7 +139,8 @@ class GroupShardStore:
         details = self._batch.details
         if details is None:
             return NOT_RECORDED
-        return details.cross_group(participant.session + label, participant.participant_list.first, keys)
+        name = participant.session + name_of_label(label)
+        return details.cross_group(name, participant.participant_list.first, keys)
 
     def retains_any(self, keys: Iterable[bytes]) -> bool:
         return self._batch.details is not None and self._batch.details.retains_any(keys)
