@@ -43,7 +43,8 @@ from shardkv.resp.replies import CommandError, Reply, encode, error_reply
 from shardkv.resp.session import AFTER_MULTI, Session, SessionHost
 from shardkv.resp.stopping import INTERRUPTED, QUIET_SECONDS, STOPPING, ReplyHold, Stage
 from shardkv.resp.work import MultiKeyWork, Step, TransactionalWork, value_or_nil
-from shardkv.wire.kv.frames import Status
+from shardkv.wire.kv.frames import CAS_OP, Status
+from shardkv.wire.kv.transactions import without_ttl
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.util.platform import enable_keepalive
 from shardkv.wire.util.text import format_mib
@@ -107,7 +108,7 @@ class Connection(asyncio.Protocol):
         # At most one of these two is in flight.
         self._step: Step | None = None
         self._task: asyncio.Task[None] | None = None
-        self._poll_timer: asyncio.TimerHandle | None = None  # It delays the reply to `_step`, which has failed.
+        self._poll_timer: asyncio.TimerHandle | None = None  # It is set while `_step` waits as a poll.
         self._is_reading, self._is_client_slow = True, False
         self._has_ended = self._is_closed = False
         self._has_given_up = False  # See `GIVE_UP_SECONDS`.
@@ -466,10 +467,37 @@ class Connection(asyncio.Protocol):
         else:
             self._step, self._taken = steps[0], []
             self._set_deadline(self._groups_of(steps) if self._backlog.timeouts else NO_GROUPS)
-            try:
-                clerk.begin(steps[0], self, self._deadline)
-            except ShardKVError as error:
-                self.set_exception(error)
+            if not (clerk.lock_polls.crowds and self._delay_poll(clerk, steps[0])):
+                self._send_step(clerk, steps[0])
+
+    def _send_step(self, clerk: ProxyClerk, step: Step) -> None:  # Hot path: runs per command.
+        try:
+            clerk.begin(step, self, self._deadline)
+        except ShardKVError as error:
+            self.set_exception(error)
+
+    def _delay_poll(self, clerk: ProxyClerk, step: Step) -> bool:
+        """Let the step wait if it is a crowd's poll for a lock (`lock_polls.py`). Returns whether it waits."""
+        if self._stage or self._has_ended or self._has_waiting_commands() or self._backlog.timeouts:
+            return False
+        delay = clerk.lock_polls.delay_of(step[1], step[2], self._began_at, DELAY_SHARE * clerk.timeout)
+        if delay <= 0 or without_ttl(step[0], step[2])[0] != CAS_OP:
+            return False
+        self._poll_timer = self._loop.call_later(delay, self._end_poll, True)
+        return True
+
+    def _end_poll(self, is_due: bool = False) -> None:
+        """End the wait of a poll, if there is one. If it ends early, the poll is sent only if it must be."""
+        step, clerk, timer = self._step, self._session.clerk, self._poll_timer
+        if timer is None or step is None or clerk is None:
+            return
+        timer.cancel()
+        self._poll_timer, polls, now = None, clerk.lock_polls, self._loop.time()
+        if (is_due and polls.take_send(step[1], now)) or not polls.has_failed(step[1], self._began_at):
+            self._began_at = now
+            self._send_step(clerk, step)
+        else:
+            self._end_step(step, step[4](CAS_FAILED, b""))
 
     def _may_begin_transaction(self) -> bool:
         return self._session.clerk is not None and self._session.queue is None and self._rejection is None
@@ -603,21 +631,10 @@ class Connection(asyncio.Protocol):
         assert self._step is not None
         step, clerk = self._step, self._session.clerk
         if clerk is not None and result[0] == CAS_FAILED:
-            max_seconds = min(DELAY_SHARE * clerk.timeout, self._deadline - self._loop.time())
-            delay = clerk.lock_polls.on_failure(step[1], step[2], self._loop.time(), max_seconds)
-            if delay > 0 and not (self._stage or self._has_ended or self._has_waiting_commands()):
-                self._poll_timer = self._loop.call_later(delay, self._end_poll)
-                return
+            clerk.lock_polls.on_failure(step[1], step[2], self._began_at)
         elif clerk is not None and clerk.lock_polls.crowds:
             clerk.lock_polls.on_success(step[1], step[2])
         self._end_step(step, step[4](*result))
-
-    def _end_poll(self) -> None:
-        """Reply to the failed SET with NX that `lock_polls.py` has delayed, if there is one."""
-        if self._poll_timer is not None and self._step is not None:
-            self._poll_timer.cancel()
-            self._poll_timer = None
-            self._end_step(self._step, self._step[4](CAS_FAILED, b""))
 
     def set_exception(self, exception: Exception, /) -> None:
         assert self._step is not None

@@ -4,7 +4,13 @@ import asyncio
 
 import pytest
 
-from shardkv.resp.lock_polls import MEMORY_SECONDS, MIN_CROWD, POLL_INTERVAL_SECONDS, LockPolls
+from shardkv.resp.lock_polls import (
+    MEMORY_SECONDS,
+    MIN_CROWD,
+    POLL_INTERVAL_SECONDS,
+    SEND_INTERVAL_SECONDS,
+    LockPolls,
+)
 from shardkv.resp.watch_turns import TURN_SECONDS
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import multi, now, start_proxy
@@ -126,7 +132,8 @@ async def test_only_a_crowd_that_repeats_its_own_tokens_is_paced(world):
 @in_world(**ONE_REPLICA)
 async def test_a_delayed_poll_delays_no_later_command_of_its_connection(world):
     proxy = await start_proxy(world)
-    proxy.clerk.lock_polls.on_failure = lambda *arguments: 1.0
+    proxy.clerk.lock_polls.delay_of = lambda *arguments: 1.0
+    proxy.clerk.lock_polls.on_failure(b"0/a", b"", now())
     client, began = proxy.connect(), now()
     client.connection.data_received(encode_commands([["SET", "a", 1, "NX"]]))
     await asyncio.sleep(PROMPT_SECONDS)
@@ -134,12 +141,42 @@ async def test_a_delayed_poll_delays_no_later_command_of_its_connection(world):
     assert await client.read(3) == [None, None, b"0"] and now() - began < 2 * PROMPT_SECONDS
 
 
-def test_the_replies_to_a_crowd_are_spread_over_the_longest_delay():
+@in_world(**ONE_REPLICA)
+async def test_a_crowd_sends_few_of_its_polls_and_soon_takes_a_free_lock(world):
+    proxy, owners, polls = await start_proxy(world), [], []
+
+    async def poll(client, token):
+        while await client("SET", "a", token, "NX") is None:
+            polls.append(token)
+        owners.append(token)
+
+    tasks = [asyncio.create_task(poll(proxy.connect(), number)) for number in range(2 * MIN_CROWD)]
+    await asyncio.sleep(0.3)
+    sent_before, polls_before = count_operations(proxy), len(polls)
+    await asyncio.sleep(0.3)
+    assert count_operations(proxy) - sent_before < (len(polls) - polls_before) / 2
+    await proxy.connect()("DEL", "a")
+    await asyncio.sleep(4 * SEND_INTERVAL_SECONDS)
+    assert [await proxy.connect()("GET", "a")] == [b"%d" % owner for owner in owners]
+    for task in tasks:
+        task.cancel()
+
+
+def test_a_poll_fails_unsent_only_after_a_failure_that_was_sent_during_its_wait():
+    polls = LockPolls()
+    assert not polls.has_failed(b"a", 0.0)
+    polls.on_failure(b"a", b"token", 1.0)
+    assert polls.has_failed(b"a", 0.5) and not polls.has_failed(b"a", 1.0)
+
+
+def test_the_polls_of_a_crowd_are_spread_over_the_longest_delay():
     polls, tokens = LockPolls(), [b"%d" % number for number in range(4000)]
-    assert not any(polls.on_failure(b"a", token, 1.0, 2.0) for token in tokens)
-    delays = [polls.on_failure(b"a", token, 1.0, 2.0) for token in tokens]
+    for token in tokens:
+        polls.on_failure(b"a", token, 1.0)
+    delays = [polls.delay_of(b"a", token, 1.0, 2.0) for token in tokens]
     assert delays == pytest.approx([number / 2000 for number in range(4000)])
-    assert max(polls.on_failure(b"a", token, 1.0, 2.0) for token in tokens) == 2.0
+    assert max(polls.delay_of(b"a", token, 1.0, 2.0) for token in tokens) == 2.0
     polls.on_success(b"a", b"0")
-    assert not polls.on_failure(b"a", b"0", 1.0, 2.0)
-    assert not polls.on_failure(b"a", b"1", 1.0 + MEMORY_SECONDS, 2.0) and len(polls.crowds) == 1
+    assert not polls.delay_of(b"a", b"0", 1.0, 2.0)
+    polls.on_failure(b"a", b"0", 1.0 + MEMORY_SECONDS)
+    assert not polls.delay_of(b"a", b"1", 1.0 + MEMORY_SECONDS, 2.0)
