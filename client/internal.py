@@ -45,6 +45,7 @@ class ClerkInternals:
         self.submit, self.read_entries = clerk._submit, clerk._read_entries
         self.send, self.transact = clerk._send, clerk._transact
         self.read_shared, self.read_fenced = clerk._read_shared, clerk._read_fenced
+        self.swap = clerk._swap
         self.follow_orphans = clerk._follow_orphans
         self.take_snapshot, self.snapshot_from_token = clerk._take_snapshot, clerk._snapshot_from_token
 

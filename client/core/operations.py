@@ -358,6 +358,7 @@ class TransactionOperation(Operation):
         "is_scattered",
         "is_small",
         "max_bytes",
+        "may_span_groups",
         "two_phase",
         "wants_results",
         "written",
@@ -370,12 +371,14 @@ class TransactionOperation(Operation):
         waiter: Waiter,
         max_bytes: int = MAX_PART_BYTES,
         wants_results: bool = False,
+        may_span_groups: bool = False,
     ) -> None:
         """`max_bytes` is the size limit of an operation.
 
         With `wants_results`, the operation fails with InSeveralGroups unless one group serves all keys.
+        With `may_span_groups` too, the votes bring the results instead, which needs `Feature.REPORTS`.
         """
-        self.wants_results = wants_results
+        self.wants_results, self.may_span_groups = wants_results, may_span_groups
         super().__init__(self._kind_of(body), body.primary_key, b"", deadline, waiter)
         self.body, self.max_bytes = body, max_bytes
         self.two_phase: TwoPhaseCommit | None = None  # It is set once the coordinator has the transaction.

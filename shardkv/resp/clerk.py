@@ -7,7 +7,7 @@ on that overhead. So the connection itself is the waiter of such an operation (`
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -73,6 +73,7 @@ from shardkv.wire.kv.transactions import (
     MAX_KEYS,
     MAX_PART_DELETES,
     MAX_PART_KEYS,
+    MAX_PREVIOUS_BYTES,
     Body,
     fingerprint,
     unpack_absent_keys,
@@ -90,6 +91,8 @@ SNAPSHOT_READ_KEYS = 64  # An MGET checks its `ReadBudget` after reading this ma
 ARGUMENT_OVERHEAD_BYTES = 64  # An upper bound on the bytes that a TTL and other arguments add to a value.
 WITHDRAWAL_RETRY_SECONDS = 0.02  # A commit can be withdrawn only between two attempts, so the proxy polls.
 LEVEL_RETRY_SECONDS = 5.0  # After a group has rejected separate writes, none are sent for this long.
+RIVALRY_SECONDS = 5.0  # How long a key counts as having rivals, after a conflict or its last swap.
+MAX_RIVALLED_KEYS = 1024
 TOO_LATE = "its timeout has passed while it waited for earlier commands, or had conflicts with other writes"
 
 
@@ -105,6 +108,9 @@ class ProxyClerk(LoginClerk):
         self.blocked_keys = BlockedKeys(lambda body: self._internals.transact(body, self.timeout))
         self.batched_commands = 0  # The commands in the running mixed batches of all connections.
         self._merges_until = -inf
+        # The keys with small values at which other clerks cause conflicts, each until a time. Commands such as
+        # GETSET are single writes there. Elsewhere, their transactions cost less, because they share commits.
+        self._rivalled = OrderedDict[bytes, float]()
         self.contended: dict[bytes, asyncio.Event] = {}
         """Keys at which a transaction has had a conflict, each with an event for the end of that transaction.
 
@@ -162,8 +168,12 @@ class ProxyClerk(LoginClerk):
                 if work[3] == WRITE_TRAFFIC:
                     await self._yield_to_transactions([work])
                 return work[4](*await self._internals.submit(*work[:4], self.time_left()))
-            case ReadModifyWrite():
-                pass
+            case ReadModifyWrite(keys, swap=swap):
+                if swap is not None and self._has_rivals(keys[0]):
+                    with suppress(CommandError):  # The transaction finds out whether a bad time matters.
+                        is_done, previous = await self._try_swap(swap())
+                        if is_done:
+                            return previous
             case MultiKeyWork(steps, join) if steps[0][0] == GET:
                 return join(await self._get_atomically(steps))
             case MultiKeyWork(steps, join) if steps[0][3] == READ_TRAFFIC:
@@ -187,6 +197,25 @@ class ProxyClerk(LoginClerk):
                 assert_never(work)
         (reply,) = await self.atomically([work], ()) or [None]
         return reply
+
+    def _has_rivals(self, key: bytes) -> bool:
+        return key in self._rivalled and self._internals.remaining(self._rivalled[key]) > 0
+
+    def _record_rivals(self, key: bytes) -> None:
+        self._rivalled[key] = self._internals.deadline(RIVALRY_SECONDS)
+        if len(self._rivalled) > MAX_RIVALLED_KEYS:
+            self._rivalled.popitem(last=False)
+
+    async def _try_swap(self, write: Step) -> tuple[bool, bytes | None]:
+        """Apply a write that returns the previous value, and so cannot lose to the key's other writers."""
+        self.check(write)
+        await self._yield_to_transactions([write])
+        is_done, previous = await self._internals.swap(write[:3], self.time_left())
+        if is_done:
+            self._record_rivals(write[1])
+        else:
+            self._rivalled.pop(write[1], None)
+        return is_done, previous
 
     def locate(self, key: bytes) -> tuple[int, int]:
         """The shard and the group of a key, according to the clerk's cached map."""
@@ -353,7 +382,10 @@ class ProxyClerk(LoginClerk):
                 for key in keys:
                     self.contended.setdefault(key, ended)
             with ReadBudget():
-                return await attempt(tx, BufferedExecutor(tx, self._internals.limits))
+                result = await attempt(tx, executor := BufferedExecutor(tx, self._internals.limits))
+            if runs > 1 and len(keys) == 1 and executor.read_bytes_at(keys) <= MAX_PREVIOUS_BYTES:
+                self._record_rivals(*keys)
+            return result
 
         try:
             return await self.transactional(attempts=attempts)(run)()

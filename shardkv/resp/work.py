@@ -90,6 +90,8 @@ class ReadModifyWrite:
     reads_ttls: bool = False  # Whether it needs the keys' TTLs as well as their values.
     overwrites: Sequence[bytes] = ()  # The other keys that it may write.
     only_reads: Container[bytes] = ()  # Those of `keys` that it never writes. It joins no queue at these.
+    # Builds its only write, if that depends on no read and the reply is the previous value (`Report.PREVIOUS`).
+    swap: Callable[[], Step] | None = None
 
 
 TransactionalWork = Step | MultiKeyWork | AtomicWork | ReadModifyWrite

@@ -22,11 +22,12 @@ from typing import NamedTuple
 from shardkv.raft.protocol.messages import Index
 from shardkv.state import layout
 from shardkv.state.ownership import Ownership, ShardDescriptor
+from shardkv.state.txn.single_group import unpack_at_level
 from shardkv.storage.engine import Engine, WriteBatch
 from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, RENEW, TRANSACTIONS, MalformedFrame, unpack_range
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.snapshots import ID_BYTES
-from shardkv.wire.kv.transactions import Body, unpack
+from shardkv.wire.kv.transactions import Body
 
 
 class Barrier(NamedTuple):
@@ -69,13 +70,14 @@ class Barriers:
             self.blocks_range(start, end) for start, end, _ in body.ranges
         )
 
-    def blocks_write(self, kind: int, key: bytes, value: bytes) -> bool:
+    def blocks_write(self, kind: int, key: bytes, value: bytes, level: int) -> bool:
         """Whether a write, other than a request of two-phase commit, must be retried after the barriers."""
         if kind in (ABANDON, RENEW):
             return False  # These change no value, and a delayed renewal could cost its holder the lock.
         try:
             if kind in TRANSACTIONS:
-                return self.blocks_transaction(unpack(value))
+                # A body that is too new for the level must be malformed here too, as in an older release.
+                return self.blocks_transaction(unpack_at_level(value, True, level))
             if kind == DELETE_RANGE:
                 return self.blocks_range(key, unpack_range(value)[0])
         except MalformedFrame:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 from random import Random
 from unittest import mock
 
@@ -266,6 +267,7 @@ def test_execute_sees_the_earlier_writes_of_its_clerk():
 @in_groups(1, 2)
 async def test_execute_raises_no_conflict_however_often_its_keys_change(world):
     clerk, other = world.clerk(), world.clerk()
+    clerk._no_reports_until = inf  # Only below `Feature.REPORTS` does it read its keys.
     changes, multi_get = DEFAULT_ATTEMPTS + 1, clerk.multi_get
 
     async def read_and_change(*arguments, **options):

@@ -162,8 +162,8 @@ def test_a_transaction_can_take_the_first_key_of_a_range_again_and_again(reverse
 async def test_one_key_may_have_the_most_writes_beside_others(world):
     clerk = world.clerk(timeout=10)
     assert await atomic_of(clerk, "add", [HERE] * MAX_PART_KEYS + [HERE + b"+", THERE]).commit()
-    results = await atomic_of(clerk, "add", [HERE] * (MAX_PART_KEYS - 1) + [THERE]).execute()
-    assert results[-2:] == [2 * MAX_PART_KEYS - 1, 2]
+    results = await atomic_of(clerk, "add", [HERE] * MAX_PART_KEYS + [THERE]).execute()
+    assert results[-2:] == [2 * MAX_PART_KEYS, 2]
 
 
 @below(COUNT)
@@ -205,7 +205,7 @@ async def test_one_more_read_or_write_is_refused(world):
     async with refused(world, "at most 256 for one key"):
         await atomic_of(clerk, "add", [HERE] * (MAX_PART_KEYS + 1)).commit()
     async with refused(world, "at most 256 for one key"):
-        await atomic_of(clerk, "add", [HERE] * MAX_PART_KEYS + [THERE]).execute()
+        await atomic_of(clerk, "add", [HERE] * (MAX_PART_KEYS + 1) + [THERE]).execute()
     _, reason = await failure(txn(world, [Write(key=key, add=1) for key in keys]))
     assert reason == "too-large"
     assert await clerk.count() == 0

@@ -87,14 +87,14 @@ async def test_the_commit_itself_validates_the_versions(world):
 async def test_the_commit_itself_validates_the_touches(world):
     client, other = await two_clients(world)
     await client("WATCH", "a")
-    flush = transaction.BufferedExecutor.flush
+    commit = transaction.ProxyTransaction._commit
 
-    async def touch_before_commit(executor):
+    async def touch_before_commit(tx):
         await other("SET", "a", 1)
         await other("DEL", "a")
-        await flush(executor)
+        await commit(tx)
 
-    with mock.patch.object(transaction.BufferedExecutor, "flush", touch_before_commit):
+    with mock.patch.object(transaction.ProxyTransaction, "_commit", touch_before_commit):
         assert await execute(client, "GET b", "SET z 1") == ABORTED
 
 

@@ -23,6 +23,8 @@ names the key's version instead of its value (`versions.py`).
 
 A *full* body may also contain writes with TTLs (`ttl.py`). The kind of the enclosing operation marks a body as
 full. A body may also consist of *separate* writes (`separate_writes.py`).
+
+The high bits of the number of writes request a `Report`, so that the caller need not read the keys first.
 """
 
 from __future__ import annotations
@@ -59,6 +61,8 @@ from shardkv.wire.kv.ttl import unpack_ttl, unpack_with_ttl
 
 # The numbers of expectations, ranges and writes.
 HEADER = struct.Struct("<HHH")
+REPORT_SHIFT = 14  # The bits from here on in the number of writes hold the body's `Report`.
+WRITES_MASK = (1 << REPORT_SHIFT) - 1
 # The kinds of write that any body may contain.
 BASIC_WRITE_KINDS = frozenset((PUT, APPEND, DELETE, INCR))
 # A put that leaves the key's deadline unchanged. It exists only in bodies, from feature level 3 on.
@@ -79,6 +83,9 @@ ENTRY_FINGERPRINT_BYTES = MAX_INLINE_VALUE_BYTES + 2
 # The maximum number of expectations, ranges and writes in one operation. It is part of the format.
 MAX_PART_KEYS = 256
 MAX_PART_DELETES = 2048  # The same limit for counted deletes, which cost a replica less.
+# The largest value that `Report.PREVIOUS` returns. The reply stays in the session entry, which every frame of
+# its clerk rewrites, and this keeps it as small as the key in a rejection. It is part of the format.
+MAX_PREVIOUS_BYTES = 4096
 MAX_DELETES = 100_000  # The maximum number of counted deletes in a transaction.
 # The default size limit of one operation. Servers may be configured with another.
 MAX_PART_BYTES = Limits().value_bytes
@@ -94,6 +101,17 @@ MAX_RANGES_BYTES = 16 << 20  # The maximum total size of the ranges that a trans
 PutColumns = tuple[list[bytes], list[bytes], list[bytes], list[bytes]]
 
 
+class Report(IntEnum):
+    """What the reply to a full body must report, from feature level 15 on."""
+
+    NONE = 0
+    # A participant's statuses YES and COMMITTED have the result of each write (`pack_write_results`).
+    RESULTS = 1
+    # A single-group transaction with one write returns the value that its key had before (`pack_previous`). If
+    # that exceeds `MAX_PREVIOUS_BYTES`, it fails with VALUE_TOO_LARGE.
+    PREVIOUS = 2
+
+
 @dataclass(frozen=True, slots=True)
 class Body:
     """The read set and the writes of a transaction. Writes are applied in order, and may repeat a key."""
@@ -106,6 +124,7 @@ class Body:
     # The label of each write, if they are separate. Only `unpack` sets this: a clerk's writes keep their marks.
     labels: tuple[bytes, ...] = ()
     has_counted_deletes: bool = False  # Likewise, `unpack` turns these into plain deletes, and sets this.
+    report: Report = Report.NONE
 
     @property
     def needs_votes(self) -> bool:
@@ -196,7 +215,14 @@ def pair_count_of(range_fingerprint: bytes) -> int:
 
 
 def pack(body: Body) -> bytes:
-    return pack_fields(body.expected, body.ranges, body.writes)
+    packed = pack_fields(body.expected, body.ranges, body.writes)
+    return with_report(packed, body.report) if body.report else packed
+
+
+def with_report(packed: bytes, report: Report) -> bytes:
+    """Let a packed body request a report."""
+    expectations, ranges, writes = HEADER.unpack_from(packed)
+    return HEADER.pack(expectations, ranges, writes | report << REPORT_SHIFT) + packed[HEADER.size :]
 
 
 def pack_fields(  # Hot path: runs for each part.
@@ -224,6 +250,8 @@ def unpack(data: bytes, is_full: bool = True) -> Body:
     if len(data) < HEADER.size:
         raise MalformedFrame("a transaction without a header")
     expectations, ranges, writes = HEADER.unpack_from(data)
+    if writes > WRITES_MASK:
+        return _unpack_with_report(data, is_full)
     is_counted = 0 < writes == data.count(COUNTED_DELETE, HEADER.size, HEADER.size + writes)
     is_counted = is_counted and not (expectations or ranges)
     if not 0 < expectations + ranges + writes <= (MAX_PART_DELETES if is_counted else MAX_PART_KEYS):
@@ -268,6 +296,16 @@ def unpack(data: bytes, is_full: bool = True) -> Body:
     return Body(tuple(expected), tuple(expected_ranges) if ranges else (), all_writes, labels)
 
 
+def _unpack_with_report(data: bytes, is_full: bool) -> Body:
+    expectations, ranges, flagged = HEADER.unpack_from(data)
+    report, writes = flagged >> REPORT_SHIFT, flagged & WRITES_MASK
+    is_valid = writes > 0 if report == Report.RESULTS else (report, writes) == (Report.PREVIOUS, 1)
+    body = unpack(HEADER.pack(expectations, ranges, writes) + data[HEADER.size :], is_full)
+    if not (is_full and is_valid) or body.labels or body.has_counted_deletes:
+        raise MalformedFrame(f"this transaction cannot have a report of kind {report}")
+    return Body(body.expected, body.ranges, body.writes, report=Report(report))
+
+
 def _check_write(kind: int, argument: bytes, is_full: bool) -> None:
     """Raise MalformedFrame unless a body may contain this write, which is not of a basic kind."""
     if kind == WITH_TTL and is_full:
@@ -297,6 +335,14 @@ def unpack_write_results(reply: bytes) -> list[int]:
     if len(reply) % 8:
         raise MalformedFrame("the results of a transaction are truncated")
     return array("q", reply).tolist()
+
+
+def pack_previous(value: bytes | None) -> bytes:
+    return b"" if value is None else b"\1" + value
+
+
+def unpack_previous(reply: bytes) -> bytes | None:
+    return reply[1:] if reply else None
 
 
 def unpack_puts(transactions: Sequence[bytes]) -> PutColumns | None:  # Hot path: runs per transaction.
@@ -358,6 +404,7 @@ def longest_key(data: bytes) -> int:  # Hot path: runs per transaction.
     if len(data) < HEADER.size:
         raise MalformedFrame("a transaction without a header")
     expectations, ranges, writes = HEADER.unpack_from(data)
+    writes &= WRITES_MASK
     offset = HEADER.size + expectations + writes
     size = 4 * (2 * expectations + 3 * ranges + 2 * writes)
     if len(data) < offset + size:
@@ -426,7 +473,7 @@ class ParticipantStatus(IntEnum):
     """
 
     # The part is prepared, and waits for the decision. In the first vote on counted deletes, the keys that were
-    # absent follow (`pack_absent_keys`).
+    # absent follow (`pack_absent_keys`). With `Report.RESULTS`, those follow here and in COMMITTED.
     YES = 1
     NO = 2  # The part voted no, and will never be applied. The reason (a `Status`) and the key follow.
     ABORTED = 3  # The part was not applied, and never will be.

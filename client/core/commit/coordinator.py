@@ -54,6 +54,7 @@ from shardkv.client.core.commit.participants import (
     span_of,
     split_to_fit,
 )
+from shardkv.client.core.commit.results import VotedResults
 from shardkv.client.core.commit.turns import Reservation, ReservationClient, footprint_of
 from shardkv.client.core.operations import (
     ABANDON_SECONDS,
@@ -101,6 +102,7 @@ from shardkv.wire.kv.transactions import (
     Body,
     ParticipantStatus,
     Prepare,
+    Report,
     ResolveAction,
     pack,
     pack_fields,
@@ -108,6 +110,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
     unpack_participant_reply,
     unresolved_start,
+    with_report,
 )
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
@@ -241,6 +244,8 @@ class Coordinator:
         if isinstance(transaction, TransactionOperation):
             transaction.two_phase = state
             state.holds_back_later_calls = True
+            if transaction.wants_results and transaction.body.writes:
+                state.results = VotedResults(transaction.body)
         if isinstance(transaction, OutcomeQuery):
             state.begin(_attempt_from_claim(transaction.claim))
             self._start_task(transaction, state, self._query_outcome(deadline, state))
@@ -417,6 +422,12 @@ class Coordinator:
         return has_turn and reservation.has_waited
 
     def _send_parts(self, state: CommitState, parts: list[Part]) -> None:
+        if state.results is not None:
+            writers = state.results.begin([part.packed for part in parts])
+            parts = [
+                Part(PREPARE_FULL, with_report(part.packed, Report.RESULTS), part.spans) if writes else part
+                for part, writes in zip(parts, writers, strict=True)
+            ]
         attempt = self._begin_attempt(parts)
         state.begin(attempt)
         state.give_up_at = state.deadline + ABANDON_SECONDS
@@ -925,7 +936,9 @@ class Coordinator:
         # A query has timed out or is not allowed, so the outcome stays unknown.
         gives_up = operation.kind == SETTLE and isinstance(error, DeadlineExceeded | PermissionDenied)
         decision = state.attempt.decision
-        if decision is not None or gives_up:
+        # One part's COMMITTED decides the transaction, but each part has results of its own.
+        awaits_results = decision is Decision.COMMIT and state.results and not state.attempt.has_all_statuses
+        if (decision is not None and not awaits_results) or gives_up:
             state.decide()
             transaction = self._fast_path.pop(state, None)
             if transaction is not None:
@@ -1154,6 +1167,7 @@ class CommitState:
         "rejection",
         "requests",
         "reservation",
+        "results",
     )
     attempt: Attempt
     began_at: float  # When the coordinator took the transaction, by the clock of the event loop.
@@ -1174,6 +1188,7 @@ class CommitState:
         self.holds_back_later_calls = False  # Whether the clerk's later calls on its keys wait for its outcome.
         # The lane of the prepares. Queries and decisions do not take it: they are small, and they unlock keys.
         self.lane_bits = 0
+        self.results: VotedResults | None = None  # It is set if the caller wants the results of its writes.
         self.losses = 0  # The number of attempts that found a key locked.
         self.reservation: Reservation | None = None  # Only a contended transaction has one.
         # The requests to cancel when the attempt ends. A timer stands for a query that is about to be repeated.
@@ -1267,6 +1282,11 @@ class CommitState:
         nothing was done.
         """
         result = status, self.attempt.vote_details() if status == Status.OK else b""
+        if status == Status.OK and self.results is not None:
+            result = status, self.results.join(self.attempt)
+            if not result[1] and not self.is_notified():
+                self.reason = "it has committed, but the results of its writes were lost"
+                self._fail(self.outcome_unknown_error())
         if not self.is_notified():
             self._succeed(result)
         return result

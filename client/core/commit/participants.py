@@ -223,6 +223,10 @@ class Attempt:
             return Decision.FORGOTTEN
         return Decision.COMMIT if len(self.statuses) == self.participants.count else None
 
+    @property
+    def has_all_statuses(self) -> bool:
+        return len(self.statuses) == self.participants.count
+
     def voted_no(self, seq: int) -> bool:
         """Return whether the part voted no or was never sent. It then locked nothing, and needs no decision."""
         return seq in self.statuses and self.statuses[seq][0] is ParticipantStatus.NO

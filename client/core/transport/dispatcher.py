@@ -190,7 +190,8 @@ class Dispatcher:
         # No earlier single-group attempt was applied, or ever will be.
         if not operation.may_send_or_park():
             return None  # It is routed again once earlier writes have finished.
-        if operation.wants_results:  # Its caller will read the keys, and must see those writes.
+        if operation.wants_results and not operation.may_span_groups:
+            # Its caller will read the keys, and must see those writes.
             self.operations.fail(operation, InSeveralGroups("the transaction was not done"))
         else:
             self._coordinator.begin(operation)

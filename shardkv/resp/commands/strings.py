@@ -106,7 +106,11 @@ def set_command(arguments: list[bytes], prefix: bytes) -> TransactionalWork:
             await tx.do(expire_or_delete(key, left_ms))
         return before if b"GET" in flags else OK
 
-    return ReadModifyWrite([key], run, reads_ttls=b"KEEPTTL" in flags)
+    def swap() -> Step:
+        return put(key, value, NO_EXPIRY if left_ms is None else supported_ttl(left_ms))
+
+    is_swap = flags.isdisjoint((b"NX", b"XX", b"KEEPTTL")) and (left_ms is None or left_ms > 0)
+    return ReadModifyWrite([key], run, reads_ttls=b"KEEPTTL" in flags, swap=swap if is_swap else None)
 
 
 def setex(arguments: list[bytes], prefix: bytes, unit: bytes, name: str) -> Step:
@@ -130,7 +134,7 @@ def getdel(arguments: list[bytes], prefix: bytes) -> ReadModifyWrite:
             await tx.do(delete(key))
         return value
 
-    return ReadModifyWrite([key], run)
+    return ReadModifyWrite([key], run, swap=partial(delete, key))
 
 
 def _unbatched(read: Step) -> MultiKeyWork:
@@ -153,7 +157,9 @@ def getex(arguments: list[bytes], prefix: bytes) -> TransactionalWork:
             await tx.do(expire(key, NO_EXPIRY))
         return value
 
-    return ReadModifyWrite([key], run, reads_ttls=b"PERSIST" in options.flags)
+    if b"PERSIST" in options.flags:
+        return ReadModifyWrite([key], run, reads_ttls=True)
+    return ReadModifyWrite([key], run, swap=lambda: expire_or_delete(key, options.left_ms("getex") or 0))
 
 
 def append_command(arguments: list[bytes], prefix: bytes) -> AtomicWork:

@@ -48,6 +48,7 @@ from shardkv.wire.kv.transactions import (
     MAX_PARTICIPANT_BYTES,
     ParticipantStatus,
     Prepare,
+    Report,
     unpack_prepare,
     unpack_resolve,
 )
@@ -357,6 +358,8 @@ class GroupParticipants:
         if number not in request.participants.numbers:
             raise MalformedFrame("the participant's number is not in the participant list")
         body = unpack_at_level(request.packed_body, is_full, self._expiry.level)
+        if body.report is Report.PREVIOUS:
+            raise MalformedFrame("a participant cannot report a previous value")
 
         # Only a participant in the full format may also have keys in other shards of this group.
         others: list[ShardDescriptor] = []

@@ -57,9 +57,11 @@ from shardkv.wire.kv.transactions import (
     ParticipantList,
     ParticipantStatus,
     Prepare,
+    Report,
     ResolveAction,
     pack_absent_keys,
     pack_fields,
+    pack_write_results,
     unpack,
     unpack_strings,
 )
@@ -72,6 +74,7 @@ HEADER = struct.Struct("<BQQHHHH")
 # the key's deadline, or a new value that is preceded by its TTL.
 NO_TTL, DELETED, KEEPS_DEADLINE, HAS_TTL = range(4)
 HAS_STEPS = 0x80  # This bit of the stored state means that a last string has the participant's steps.
+HAS_RESULTS = 0x40  # This bit means that the results of its writes follow those.
 FIRST_LONE_NUMBER = 1 << 31  # Writes that are alone get labels with numbers above those of any clerk.
 # A participant with more than `MAX_PART_KEYS` deletes charges this much for each to the frame's work budget. So
 # one log entry takes about 8,000, which bounds a replica's pause and a row of the change log.
@@ -106,6 +109,7 @@ class Participant:
     ttls_ms: dict[bytes, int] = field(default_factory=dict)
     # Its separate writes, all labelled, if they need more than `writes`. The commit then applies these instead.
     steps: tuple[Write, ...] = ()
+    results: bytes = b""  # With `Report.RESULTS`, the packed results of the whole part's writes.
     size: int = field(init=False)
 
     def __post_init__(self) -> None:  # Hot path: runs per participant.
@@ -120,6 +124,7 @@ class Participant:
             + len(self.participant_list.packed)
             - 8 * self.participant_list.count
             + sum(map(len, named))
+            + len(self.results)
         )
 
     def mark_committed(self) -> None:  # Hot path: runs per participant.
@@ -158,8 +163,8 @@ class Participant:
             HEADER | a tag (u8) for each write | the length (u32) of each string | the strings
 
         The strings are the start and the end of each span in the participant list, the same for each range, the
-        read keys, the written keys, their values, and the steps as a body, if there are any. The participant
-        list is already packed like that.
+        read keys, the written keys, their values, the steps as a body, and the results. The last two are
+        optional. The participant list is already packed like that.
         """
         writes, reads, ranges, ttls_ms = self.writes, self.reads, self.ranges, self.ttls_ms
         values, participant_list = writes.values(), self.participant_list
@@ -167,6 +172,8 @@ class Participant:
         state = 1 if self.state is PREPARED else 2  # Packing an int is much faster than packing an enum member.
         if self.steps:
             state |= HAS_STEPS
+        if self.results:
+            state |= HAS_RESULTS
         header = HEADER.pack(
             state, self.issued_ms, participant_list.first, count, len(writes), len(reads), len(ranges)
         )
@@ -189,6 +196,8 @@ class Participant:
             strings += [value or b"" for value in values]
         if self.steps:
             strings.append(pack_fields((), (), self.steps))
+        if self.results:
+            strings.append(self.results)
         lengths = array("I", map(len, strings)).tobytes()
         span_lengths, span_strings = spans[: 8 * count], spans[8 * count :]
         return b"".join((header, tags, span_lengths, lengths, span_strings, *strings))
@@ -199,7 +208,9 @@ class Participant:
         tags_end = HEADER.size + write_count
         tags = data[HEADER.size : tags_end]
         string_count = 2 * span_count + 2 * range_count + read_count + 2 * write_count
-        all_strings = unpack_strings(data, string_count + bool(state & HAS_STEPS), tags_end, len(data))
+        string_count += bool(state & HAS_STEPS) + bool(state & HAS_RESULTS)
+        all_strings = unpack_strings(data, string_count, tags_end, len(data))
+        results = all_strings.pop() if state & HAS_RESULTS else b""
         steps = unpack(all_strings.pop()) if state & HAS_STEPS else Body()
         strings = iter(all_strings)
         spans = tuple((next(strings), next(strings)) for _ in range(span_count))
@@ -220,12 +231,13 @@ class Participant:
             number,
             ParticipantList(first, spans),
             issued_ms,
-            ParticipantState(state & ~HAS_STEPS),
+            ParticipantState(state & ~(HAS_STEPS | HAS_RESULTS)),
             writes=writes,
             reads=reads,
             ranges=ranges,
             ttls_ms=ttls_ms,
             steps=tuple(map(labelled, steps.writes, steps.labels)),
+            results=results,
         )
 
 
@@ -253,6 +265,8 @@ class PackedPrepared:
         if participant.state is not PREPARED or participant.ttls_ms or participant.ranges or participant.steps:
             return None
         if len(participant.writes) > MAX_PART_KEYS:  # The general rules charge for its deletes.
+            return None
+        if participant.results:  # Only the general form stores them.
             return None
         reads = list(participant.reads)
         writes = list(participant.writes)
@@ -522,7 +536,8 @@ class ShardParticipants:
         participant = self.find(session, number)
         if participant is not None:
             is_prepared = participant.state is ParticipantState.PREPARED
-            return bytes([ParticipantStatus.YES if is_prepared else ParticipantStatus.COMMITTED])
+            status = ParticipantStatus.YES if is_prepared else ParticipantStatus.COMMITTED
+            return bytes([status]) + participant.results
         session_entry = store.find_session(session)
         if session_entry is None:
             return b""
@@ -710,6 +725,7 @@ def prepare(
         ranges=ranges,
         ttls_ms=ttls_ms,
         steps=_steps_of(body, primary) if body.labels else (),
+        results=pack_write_results(outcome.results) if body.report is Report.RESULTS else b"",
     )
     if not shards[0].participants.has_space(unsplit.size):
         return _record_status(
@@ -725,7 +741,7 @@ def prepare(
         if piece is not None:
             participants.add(piece)
             store.save(piece)
-    return bytes([ParticipantStatus.YES]) + details
+    return bytes([ParticipantStatus.YES]) + (details or unsplit.results)
 
 
 def _absent_keys(body: Body, store: ShardStore) -> dict[bytes, None] | None:

@@ -43,15 +43,18 @@ from shardkv.wire.kv.separate_writes import NO_LABEL
 from shardkv.wire.kv.short_ttls import body_has_short_ttl
 from shardkv.wire.kv.transactions import (
     HEADER,
+    MAX_PREVIOUS_BYTES,
     MAX_RANGE_BYTES,
     MAX_RANGE_PAIRS,
     MAX_RANGES_BYTES,
     MAX_SHARD_BYTES,
     Body,
+    Report,
     covers_deadline,
     fingerprint,
     fingerprint_of_entry,
     fingerprint_of_pairs,
+    pack_previous,
     pack_write_results,
     pair_count_of,
     unpack,
@@ -194,6 +197,8 @@ def unpack_at_level(packed: bytes, is_full: bool, level: int) -> Body:
         raise MalformedFrame(f"separate writes need level {Feature.SEPARATE_WRITES.level}")
     if body.has_counted_deletes and level < Feature.COUNTED_DELETES.level:
         raise MalformedFrame(f"counted deletes need level {Feature.COUNTED_DELETES.level}")
+    if body.report and level < Feature.REPORTS.level:
+        raise MalformedFrame(f"reports need level {Feature.REPORTS.level}")
     return body
 
 
@@ -306,7 +311,7 @@ class SingleGroupTransactions:
             body = unpack_at_level(packed, is_full, self._expiry.level)
         except MalformedFrame:
             return BAD_OPERATION, 0
-        if body.has_counted_deletes:  # Only a vote can report their results.
+        if body.has_counted_deletes or body.report is Report.RESULTS:  # Only a vote can report their results.
             return BAD_OPERATION, 0
         read = [key for key, _ in body.expected]
         written = [key for _, key, _ in body.writes]
@@ -342,10 +347,15 @@ class SingleGroupTransactions:
             batch.touches.is_untouched,
             max_new_bytes,
         )
+        previous = batch.value(written[0]) if body.report else None
+        if previous and not outcome.status and len(previous) > MAX_PREVIOUS_BYTES:
+            outcome = Outcome(Status.VALUE_TOO_LARGE, written[0])
         self._outcomes[outcome.status] += 1
         if outcome.status:
             return bytes([outcome.status]) + outcome.key, self._read_bytes
         reply = OK_PREFIX + pack_write_results(outcome.results) if is_full else OK
+        if body.report:
+            reply = OK_PREFIX + pack_previous(previous)
         if body.labels:
             self._read_bytes += sum(map(len, filter(None, outcome.values)))
         if not any(body.labels):

@@ -309,7 +309,7 @@ def test_a_transaction_that_cannot_wait_on_overtakes_the_line(way):
         if way == "one attempt":
             await clerk.transactional(attempts=1)(count_up)()
         else:
-            assert await clerk.pop("hot") is not None
+            assert await clerk.namespace("h").pop("ot") is not None
         assert 0.5 <= world_time() - began < 1.0
         await asyncio.gather(*ahead)
 

@@ -75,7 +75,7 @@ def check_permissions(call: Call, user: User) -> None:
     if call.name == "MSETNX" and call.outcome is DONE and not call.is_write:
         # One group may find an existing key before another denies its part. That key must be a permitted one.
         call.operations = [each for each in call.operations if user.may(each)] or call.operations
-    if call.has_only_read:  # transactions.md: "Across groups, `execute` reads keys first".
+    if call.has_only_read:  # transactions.md: "if its commit is denied, it reads the keys first".
         user = user._replace(may_write=True)
     allowed = [operation for operation in call.operations if user.may(operation)]
     # security.md: "A scan must stay within the user's prefixes."
