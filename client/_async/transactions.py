@@ -84,6 +84,7 @@ from shardkv.client.txn.buffer import (
     UNLIMITED_ATTEMPTS,
     AsyncTransactionBase,
     Pair,
+    RangeRead,
     add_write,
     check_function,
     conflict_backoff,
@@ -336,6 +337,12 @@ class AsyncTransactions(AsyncFencedReads, AsyncSnapshots, AsyncSingleKeys):
         """Wait for the writes to these keys and ranges whose calls have ended (`orphans.py`)."""
         if self._core.may_have_orphans(keys, spans):
             await self._send(partial(Barrier, keys, spans), max(0.0, self._remaining(deadline)))
+
+    async def _read_range(self, range_read: RangeRead, deadline: float) -> None:
+        """Read all pages of a transaction's scan."""
+        while (request := range_read.next_request()) is not None:
+            _, page = await self._submit(*request, READ_TRAFFIC, self._remaining(deadline))
+            range_read.on_page(page)
 
     async def _retry(
         self,
@@ -808,12 +815,7 @@ class AsyncTransaction(AsyncTransactionBase):
                 self._limited_scans.append(bounds)
             with self._wait_guard:
                 timeout = await self._wait_to_read(list(bounds), self._call_deadline(), bounds)
-                deadline = self._clerk._deadline(max(0.0, timeout))
-                while (request := range_read.next_request()) is not None:
-                    _, page = await self._clerk._submit(
-                        *request, READ_TRAFFIC, self._clerk._remaining(deadline)
-                    )
-                    range_read.on_page(page)
+                await self._clerk._read_range(range_read, self._clerk._deadline(max(0.0, timeout)))
             return [key for key, _ in range_read.pairs] if keys_only else range_read.pairs
 
     async def list_keys(
