@@ -260,7 +260,7 @@ class AsyncTransactions(AsyncFencedReads, AsyncSnapshots, AsyncSingleKeys):
     async def read_atomic(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
         """Return the values that several keys had at one point in time, with None for absent keys.
 
-        It takes two round trips, or three for large values. If the keys keep changing, a read fence briefly
+        It takes two round trips, or four for large values. If the keys keep changing, a read fence briefly
         holds back their writers. `timeout` covers all attempts. It can raise TransactionConflict only if it
         gets neither a read fence nor a `snapshot`, for example because the servers are too busy.
         """
@@ -1024,7 +1024,7 @@ class AsyncTransaction(AsyncTransactionBase):
         read_set = ReadSet.of(body)
         action = Action.OPEN if read_set.with_deadlines else Action.READ  # Entries are always read anew.
         open_fence = partial(fence.open, read_set, self._call_deadline(), action=action, needs_hold=True)
-        return await self._clerk._on_loop(open_fence)
+        return await self._clerk._on_loop_or_undo(open_fence, None)
 
     def _fenced_values(self, keys: list[bytes]) -> dict[bytes, bytes | None] | None:
         """The values that the opening has brought, if it has all of these. That keeps the hold short."""

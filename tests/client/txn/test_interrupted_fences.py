@@ -19,7 +19,16 @@ def read_atomic(clerk):
     clerk.read_atomic([f"key/{number}" for number in range(300)])  # These are too many for a shared read.
 
 
-@pytest.mark.parametrize("call", [read_atomic])
+def rerun_a_reader(clerk):
+    def read(tx):
+        tx.get("a")
+        tx.get("b")
+        clerk.incr("a")
+
+    clerk.transact(read)
+
+
+@pytest.mark.parametrize("call", [read_atomic, rerun_a_reader])
 def test_an_interrupted_opening_is_cancelled_and_then_released(call, monkeypatch):
     steps, is_opening, result = [], threading.Event(), driver.LoopCall.result
 
