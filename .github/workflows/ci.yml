@@ -29,7 +29,7 @@ jobs:
           python-version-file: .python-version
       # Root installs the tools, and makes network namespaces and loop devices.
       - run: sudo git config --system --add safe.directory "$PWD"
-      - uses: mamba-org/setup-micromamba@v2 # .ci/run installs Valkey with it.
+      - uses: mamba-org/setup-micromamba@v2 # The CI script installs Valkey with it.
       - run: sudo --preserve-env env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run ${{ matrix.targets }}
   client: # Only the client and the commands run on the newest Python.
     runs-on: ubuntu-24.04

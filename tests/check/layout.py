@@ -246,6 +246,7 @@ KNOW_OLD_LEVELS = (
     "shardkv/backup/",
     "client/undo/",
     "shardkv/server/feature_levels.py",
+    "shardkv/server/history.py",
 )
 OLD_CONTROLLER_LEVELS = {
     name

@@ -22,6 +22,7 @@ from shardkv.shardctrler.access.accounts import MAX_PREFIXES, MAX_USERS
 from shardkv.shardctrler.admin_requests import MAX_ACCOUNTS_BYTES
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS
 from shardkv.wire.kv.transactions import (
+    MAX_DELETES,
     MAX_GROUP_BYTES,
     MAX_KEYS,
     MAX_PART_KEYS,
@@ -64,7 +65,7 @@ def test_each_documented_limit_is_that_of_the_code():
         "Key": [1, key.default, key.type.max],
         "Value": [value.default, value.type.max],
         "TTL": [MIN_TTL_MS, MAX_TTL_MS],
-        "Transaction's reads and writes": [MAX_KEYS, MAX_REDIS_OPERATIONS, MAX_PART_KEYS],
+        "Transaction's reads and writes": [MAX_KEYS, MAX_REDIS_OPERATIONS, MAX_PART_KEYS, MAX_DELETES],
         "Transaction's size": [MAX_SIZE_IN_VALUES, MAX_RANGES_BYTES],
         "Transaction's groups": [MAX_PARTS],
         "Transaction's data in one shard": [MAX_SHARD_BYTES],

@@ -2,10 +2,8 @@
 
 import asyncio
 from contextlib import nullcontext
-from unittest import mock
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.admin_requests import AdminRequests
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor
@@ -60,11 +58,3 @@ async def test_a_request_that_fails_a_check_is_not_proposed():
     leader = Leader(preflight=AdminRejection(RejectionCode.UNSAFE, "it would lose data"))
     reply = await leader.execute(split=SPLIT)
     assert (reply.refusal, reply.message, leader.proposals) == (RejectionCode.UNSAFE, "it would lose data", [])
-
-
-@in_virtual_time
-async def test_no_request_raises_the_level_that_it_needs():
-    leader = Leader()
-    with mock.patch.object(Accounts, "with_enabled_users"):
-        reply = await leader.execute(enable_users={"names": ["ada"]})
-    assert "run `shardkv admin raise-level`" in reply.message and not leader.proposals

@@ -84,10 +84,7 @@ def test_a_reassignment_prefers_any_copy_with_data_to_skipped_keys() -> None:
     skipped = KeyRanges.of([(b"m", b"")]).to_field()
 
     def plan(*copies):
-        found = [
-            ctl.Holdings(group=ctl.Claim(gid=gid), level=LEVEL, knows_level=LEVEL, held=[copy])
-            for gid, copy in enumerate(copies, 1)
-        ]
+        found = [ctl.Holdings(group=ctl.Claim(gid=gid), held=[copy]) for gid, copy in enumerate(copies, 1)]
         return Reassignment(found, [(b"", b"")], [], num=9, next_shard=5, default_owner=1)
 
     newer = ctl.HeldShard(shard=1, epoch=4, is_complete=True, is_outgoing=True, skipped_keys=skipped)

@@ -109,13 +109,13 @@ async def test_a_holder_can_name_its_slot(group, clerk):
 
 @against_one_group
 async def test_tasks_share_a_loss_once_it_is_unknown_which_block_has_ended(group, clerk):
-    semaphore, stacks = clerk.semaphore("a", 2, ttl=2), [AsyncExitStack(), AsyncExitStack()]
-    first, second = [await asyncio.create_task(stack.enter_async_context(semaphore)) for stack in stacks]
-    await stacks[1].aclose()
+    semaphore = clerk.semaphore("a", 2, ttl=2)
+    first, second = [await asyncio.create_task(semaphore.__aenter__()) for _ in range(2)]
+    await semaphore.__aexit__(None, None, None)
     await clerk.delete(f"a/{second.slot}")
     await asyncio.wait_for(first.lost.wait(), 5)
     with pytest.raises(LockLost):
-        await stacks[0].aclose()
+        await semaphore.__aexit__(None, None, None)
     assert await clerk.count(prefix="a/") == 0
 
 

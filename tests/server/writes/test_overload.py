@@ -15,7 +15,7 @@ import pytest
 from shardkv.client import DeadlineExceeded, OutcomeUnknown
 from shardkv.client._async.transactions import UNLIMITED_ATTEMPTS
 from shardkv.client.queues.store import JobScan
-from shardkv.wire.kv import turns
+from shardkv.wire.kv import read_fences, turns
 from tests.gateway.grpc_world import HERE, THERE
 from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
@@ -238,7 +238,7 @@ def test_a_crowd_with_total_deadlines_completes_half_of_the_peak_although_many_t
 
 
 @in_world(groups=(1,), controllers=1, replicas=1, shards=1, network_faults=NetworkFaults(delay=(0.02, 0.021)))
-async def test_readers_of_a_key_stop_queuing_once_it_no_longer_changes(world):
+async def test_readers_of_a_key_never_queue_and_need_no_read_fence_once_it_no_longer_changes(world):
     async def read(tx):
         await tx.get("hot")
         await tx.get("other")
@@ -247,8 +247,9 @@ async def test_readers_of_a_key_stop_queuing_once_it_no_longer_changes(world):
         await asyncio.sleep(1)
         await world.clerk().put("hot", "changed")
         await asyncio.sleep(3)
-        assert load.calls.pop(turns.METHOD)
-        assert await load.lowest_rate(1) and not load.calls[turns.METHOD]
+        assert load.calls.pop(read_fences.METHOD)
+        assert await load.lowest_rate(1)
+        assert not load.calls[turns.METHOD] and not load.calls[read_fences.METHOD]
 
 
 @in_world(controllers=1, replicas=1, shards=2, network_faults=NetworkFaults(delay=(0.015, 0.025)))

@@ -81,8 +81,6 @@ def check_permissions(call: Call, user: User) -> None:
     # security.md: "A scan must stay within the user's prefixes."
     begins_within = call.start is None or call.start.startswith(user.prefixes)
     is_allowed = begins_within and len(allowed) == len(call.operations)
-    if call.outcome is DENIED and not user.may_write and _needs_commit(call):
-        return
     if call.outcome is (DENIED if is_allowed else DONE):
         raise WrongReply(f"{user} {'may' if is_allowed else 'may not'} make this call:\n{describe(call)}")
     if call.outcome is UNKNOWN and not is_allowed:
@@ -90,9 +88,3 @@ def check_permissions(call: Call, user: User) -> None:
             call.outcome = NO_EFFECT
         else:
             call.operations = allowed
-
-
-def _needs_commit(call: Call) -> bool:
-    """caveats.md: a read-only user can be denied if a transaction "depends on TTLs or versions"."""
-    spans_keys = call.is_atomic and len({operation.key for operation in call.operations}) > 1
-    return spans_keys and any(operation.kind in ("ttl", "version") for operation in call.operations)

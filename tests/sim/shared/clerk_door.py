@@ -291,7 +291,7 @@ class ClerkDoor(Door):
             call.operations = listed(call, family, found)
 
     async def list_by_watch(self) -> None:
-        """watches.md: "Each part of a cross-group transaction arrives when its group learns the outcome".
+        """guarantees.md: "the events of one transaction can arrive apart".
 
         So a listing is not linearizable, and must only have what the replicas had applied when it began.
         """

@@ -193,7 +193,7 @@ class MirrorDoor(ClerkDoor):
         }
 
     async def write_through_mirror(self) -> None:
-        """api.md: "Writes through its `put_if` and `delete_if` show at once"."""
+        """api.md: "Writes through its `put_if` and `delete_if` show when they return"."""
         mirror, write = self._mirror, self.draws.operation(("put_if", "put_if", "delete_if"))
         key, position = self.inner(write.key), self.history.position_at(write.key)
         with self.calling(f"mirror.{write.kind}", [write]):

@@ -22,6 +22,7 @@ from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import GET, PUT, Status
 from shardkv.wire.kv.transactions import PREPARES, Body, ParticipantStatus, ResolveAction
 from shardkv.wire.kv.turns import Action, Outcome, Request, pack_reply, unpack_request
+from shardkv.wire.rpc.interface import Dialer
 from tests.client.one_group import NOW_MS
 from tests.doubles import controller_double
 
@@ -91,7 +92,9 @@ class Queues:
             gid = index % group_count + 1
             shards.append(Shard(index + 1, start, end, gid, epoch=1, holder=gid))
         groups = [Group(gid, (f"a:{gid}", f"b:{gid}", f"c:{gid}")) for gid in range(1, group_count + 1)]
-        self.router = Router(controller_double(last_address="a:0", prefetch=lambda groups: None))
+        self.router = Router(
+            controller_double(last_address="a:0", dialer=Dialer(), prefetch=lambda groups: None)
+        )
         self.router.config = Config.of(1, shards, groups)
         self.router.refresh = create_autospec(self.router.refresh)
         self.replies = defaultdict(lambda: [FREE])  # The script of each group.

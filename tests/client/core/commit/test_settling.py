@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from unittest import mock
 
 import pytest
@@ -109,6 +110,7 @@ async def test_a_settle_that_times_out_without_a_shard_map_abandons_no_part(worl
 async def test_execute_has_an_unknown_outcome_only_if_it_has_sent_its_writes(world):
     without_read_fences(world)
     clerk = world.clerk()
+    clerk._no_reports_until = math.inf  # As below level 15, it reads the keys before it sends the writes.
     version = await clerk.put_if(LOW, "0", 0)
     for atomic in (clerk.atomic().expect(LOW, "1"), clerk.atomic().expect_version(LOW, version)):
         lose_replies_to_writes(world)
