@@ -1,19 +1,24 @@
 """The formats of separate writes and counted deletes, and the steps that a participant stores."""
 
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
+from unittest import mock
 
 import pytest
 
 from shardkv.state.txn.participant import PREPARED, Participant
 from shardkv.state.txn.single_group import TOO_LARGE, evaluate, unpack_at_level
+from shardkv.state.values import ValueBatch
 from shardkv.wire.kv.features import LEVEL, Feature
-from shardkv.wire.kv.frames import APPEND, DELETE, PUT, MalformedFrame
+from shardkv.wire.kv.frames import APPEND, DELETE, EXPIRE, PUT, WITH_TTL, MalformedFrame
 from shardkv.wire.kv.separate_writes import mark_members, name_of_label, span_of_label
 from shardkv.wire.kv.transactions import (
     COUNTED_DELETE,
     MAX_PART_DELETES,
+    PUT_KEEP_TTL,
     Body,
     ParticipantList,
     pack,
@@ -21,6 +26,8 @@ from shardkv.wire.kv.transactions import (
     unpack,
     unpack_absent_keys,
 )
+from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, pack_with_ttl
+from tests.state.versioned_groups import Groups
 
 TRANSFER = [(PUT, b"b", b"1"), (DELETE, b"y", b"")]
 SEPARATE = Body(writes=tuple(mark_members([[(PUT, b"a", b"0")], TRANSFER])))
@@ -97,3 +104,105 @@ def test_a_participants_steps_are_stored_and_split_with_its_keys_until_its_commi
     assert whole.within(b"", b"m").steps + whole.within(b"m", b"").steps == steps
     whole.mark_committed()
     assert not whole.steps and Participant.decode(b"session", 1, whole.encode()) == whole
+
+
+# ---- The effect of separate writes
+
+KEYS = [b"b", b"c", b"x", b"y"]
+WRITES = [
+    (PUT, b"1"),
+    (WITH_TTL, pack_with_ttl(50_000, PUT, b"2")),
+    (PUT_KEEP_TTL, b"3"),
+    (APPEND, b"4"),
+    (EXPIRE, pack_ttl(90_000)),
+    (EXPIRE, pack_ttl(NO_EXPIRY)),
+    (DELETE, b""),
+]
+
+
+def draw_members(rng, max_writes):
+    """Like the proxy, this deletes or expires only keys that exist."""
+    members, absent = [], set()
+    for _ in range(rng.randint(2, 10)):
+        members.append([])
+        for key in rng.sample(KEYS, rng.randint(1, max_writes)):
+            kind, argument = rng.choice(WRITES[:4] if key in absent else WRITES)
+            absent = absent | {key} if kind == DELETE else absent - {key}
+            members[-1].append((kind, key, argument))
+    return members
+
+
+def one_by_one(groups, members):
+    assert all(groups.transact(Body(writes=tuple(writes))) for writes in members)
+
+
+def in_one_operation(groups, members):
+    assert groups.transact(Body(writes=tuple(mark_members(members))))
+
+
+def in_two_phases(groups, members, meanwhile=lambda groups: None):
+    body = Body(writes=tuple(mark_members(members)))
+    number = groups.prepare(body)
+    meanwhile(groups)
+    groups.commit(body, number)
+
+
+def split_and_merge(groups):
+    groups.split(b"m")
+    groups.merge(b"b", b"x", 1)
+
+
+def split_and_move(groups):
+    groups.split(b"m")
+    groups.move(b"x", 2)
+
+
+def during_a_move(groups, members):
+    steps = groups.move_in_steps(b"b", 2)
+    for _ in KEYS:
+        next(steps)
+    in_two_phases(groups, members)
+    assert groups.owner(b"b")[0] == 1 and not any(steps) and groups.owner(b"b")[0] == 2
+
+
+def observe(commit, members):
+    """The events of each key, and the value and the TTL in seconds that it has afterwards."""
+    groups, events, write = Groups(LEVEL, LEVEL), defaultdict(list), ValueBatch.write
+    one_by_one(groups, [[(WRITES[at % 2][0], key, WRITES[at % 2][1])] for at, key in enumerate(KEYS)])
+
+    def record(batch, keys, values):
+        for key, value in zip(keys, values, strict=True):
+            events[key].append(value)
+        write(batch, keys, values)
+
+    with mock.patch.object(ValueBatch, "write", record):
+        commit(groups, members)
+    ttls_ms = [groups.machine(groups.owner(key)[0]).expiry.ttl_ms(key) for key in KEYS]
+    return events, [groups.read(key)[0] for key in KEYS], [ms and round(ms, -4) for ms in ttls_ms]
+
+
+@pytest.mark.parametrize("max_writes", [1, 2])
+@pytest.mark.parametrize(
+    "commit",
+    [
+        in_one_operation,
+        in_two_phases,
+        partial(in_two_phases, meanwhile=split_and_merge),
+        partial(in_two_phases, meanwhile=split_and_move),
+        during_a_move,
+    ],
+)
+def test_separate_writes_have_the_effect_of_their_members_one_by_one(commit, max_writes):
+    for seed in range(15):
+        members = draw_members(Random(seed), max_writes)
+        assert observe(commit, members) == observe(one_by_one, members), members
+
+
+def test_a_new_ttl_among_repeated_writes_is_a_touch():
+    groups = Groups(LEVEL)
+    one_by_one(groups, [[(PUT, b"b", b"")]])
+    touches = groups.machine(1)._batch.touches
+    position = touches.position
+    assert touches.is_untouched(b"b", position)
+    in_two_phases(groups, [[(EXPIRE, b"b", pack_ttl(ttl_ms))] for ttl_ms in (5000, 6000)])
+    assert not touches.is_untouched(b"b", position)

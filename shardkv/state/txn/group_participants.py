@@ -30,7 +30,14 @@ from shardkv.state.txn.participant import (
     lies_in,
     prepare,
 )
-from shardkv.state.txn.single_group import RANGE_COST_BYTES, RESTORING, unpack_at_level
+from shardkv.state.txn.single_group import (
+    RANGE_COST_BYTES,
+    RESTORING,
+    Outcome,
+    changes_of_lone_writes,
+    ttls_of,
+    unpack_at_level,
+)
 from shardkv.state.values import NOT_RECORDED, ValueBatch
 from shardkv.state.write_context import (
     BAD_OPERATION,
@@ -46,6 +53,7 @@ from shardkv.wire.kv.separate_writes import name_of_label
 from shardkv.wire.kv.transactions import (
     MAX_GROUP_BYTES,
     MAX_PARTICIPANT_BYTES,
+    Body,
     ParticipantStatus,
     Prepare,
     Report,
@@ -115,6 +123,19 @@ class GroupShardStore:
             self._expiry.revoke_holders(self._descriptor, (key,))
         else:
             self._expiry.change(self._descriptor, {key: ttl_ms}, (key,) if is_same else ())
+
+    def put_each(self, body: Body, outcome: Outcome) -> None:
+        changes = changes_of_lone_writes(body, outcome, self._expiry.level)
+        keys, values = [key for key, _ in changes], [value for _, value in changes]
+        self._batch.write(keys, values)
+        self.charged_bytes += sum(map(len, filter(None, values)))
+        if self._is_migrating_out:
+            self.changed |= dict.fromkeys(map(layout.data_key, outcome.changes))
+        ttls_ms, written = ttls_of(body, outcome, body.is_full), set(keys)
+        unchanged = {key: None for key in ttls_ms if key not in written}
+        self._batch.touches.keys += [key for key in unchanged if outcome.changes[key] is not None]
+        self._expiry.change(self._descriptor, ttls_ms, unchanged)
+        self._expiry.revoke_holders(self._descriptor, [key for key in outcome.changes if key not in ttls_ms])
 
     def record_vote(self, participant: Participant) -> None:
         details = self._batch.details

@@ -36,6 +36,7 @@ from shardkv.shardctrler.shard_map import KeyRange, inside, overlap
 from shardkv.state.txn.lock_table import LockTable, Range, deadline_range
 from shardkv.state.txn.single_group import (
     TOO_LARGE,
+    Outcome,
     TouchLookup,
     VersionLookup,
     evaluate,
@@ -349,6 +350,9 @@ class ShardStore(Protocol):
 
         An equal value with a TTL is an EXPIRE, which keeps the key's version, unless `is_rewritten` is set.
         """
+
+    def put_each(self, body: Body, outcome: Outcome) -> None:
+        """Apply writes that are each alone. This costs far less than a `put` for each."""
 
     def record_vote(self, participant: Participant) -> None:
         """Tell the change log that the participant votes yes."""
@@ -776,7 +780,12 @@ def _steps_of(body: Body, store: ShardStore) -> tuple[Write, ...]:
 def _apply_steps(store: ShardStore, participant: Participant) -> None:
     """Apply separate writes. Their keys have been locked since the vote, so they are still possible."""
     writes, labels = strip_marks(participant.steps)
-    for member in runs_of(Body(writes=writes, labels=labels)):
+    body = Body(writes=writes, labels=labels)
+    # If each member has one write here, only the change log needs to tell them apart.
+    if len(set(labels)) == len(labels) and not store.retains_any(participant.writes):
+        store.put_each(body, evaluate(body, store.get, store.walk, sys.maxsize, body.is_full))
+        return
+    for member in runs_of(body):
         is_full = member.is_full
         outcome = evaluate(member, store.get, store.walk, sys.maxsize, is_full)
         ttls_ms, rewritten = ttls_of(member, outcome, is_full), rewritten_keys(member)

@@ -231,7 +231,7 @@ def renews_version(kind: int, argument: bytes, level: int) -> bool:
     return kind == EXPIRE and argument == PERMANENT and level >= Feature.TOUCHES.level
 
 
-def _changes_of_lone_writes(body: Body, outcome: Outcome, level: int) -> list[tuple[bytes, bytes | None]]:
+def changes_of_lone_writes(body: Body, outcome: Outcome, level: int) -> list[tuple[bytes, bytes | None]]:
     """The key and the new value of each write, except for those that change only a deadline, or nothing."""
     changes = []
     results = outcome.results or repeat(1)  # Only a full transaction finds out whether a key has existed.
@@ -382,7 +382,7 @@ class SingleGroupTransactions:
         keys, values = list(changes), list(changes.values())
         are_alone = NO_LABEL in body.labels
         if are_alone and len(outcome.changes) < len(body.writes):
-            lone_changes = _changes_of_lone_writes(body, outcome, self._expiry.level)
+            lone_changes = changes_of_lone_writes(body, outcome, self._expiry.level)
             keys, values = [key for key, _ in lone_changes], [value for _, value in lone_changes]
         details = None if are_alone else batch.details
         with NOT_RECORDED if details is None else details.single_group(outcome.changes):
