@@ -24,7 +24,7 @@ from shardkv.client.entries import Entry
 from shardkv.client.errors import OutcomeUnknown, ShardKVError
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.keyspace import RangeWork
-from shardkv.resp.deadlines import SHORT_WAIT_SHARE, Deadline
+from shardkv.resp.deadlines import NO_GROUPS, SHORT_WAIT_SHARE, Deadline
 from shardkv.resp.dispatch import COMMANDS, work_of
 from shardkv.resp.multi import MultiQueue, constant_reply
 from shardkv.resp.parser import Command
@@ -200,12 +200,9 @@ class OutsideReads:
         self._clerk, self._units, self._executor, self._outcomes = clerk, units, executor, outcomes
         self._timeout, self._deadline, self._count = timeout, Deadline.current.get(), 0
         inside = {key for unit in units if unit.footprint.written for key in unit.footprint.keys}
-        self._groups = clerk.groups_of(inside)
-        self._keys = {
-            key: None
-            for key in executor.read_keys()
-            if key not in inside and clerk.locate(key)[1] not in self._groups
-        }
+        only_read = [key for key in executor.read_keys() if key not in inside]
+        self._groups = clerk.groups_of(inside) if only_read else NO_GROUPS
+        self._keys = {key: None for key in only_read if clerk.locate(key)[1] not in self._groups}
 
     def gate(self) -> Gate | None:
         """The gate of the commit, if it needs one."""

@@ -7,7 +7,6 @@ log see each of them. A key is read only if a reply depends on it.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple, assert_never
@@ -164,6 +163,8 @@ class Footprint(NamedTuple):
 
 
 def footprint_of(works: Sequence[TransactionalWork]) -> Footprint:  # Hot path: runs per transaction.
+    if len(works) == 1 and type(step := works[0]) is tuple:
+        return _footprint_of_step(step)
     keys: set[bytes] = set()
     reads: dict[bytes, bool] = {}
     updated: dict[bytes, None] = {}
@@ -180,6 +181,15 @@ def footprint_of(works: Sequence[TransactionalWork]) -> Footprint:  # Hot path: 
                 if key in reads:
                     updated[key] = None
     return Footprint(keys, reads, list(updated), written)
+
+
+def _footprint_of_step(step: Step) -> Footprint:  # Hot path: most commands of a pipeline are one step.
+    key, (kind, _) = step[1], without_ttl(step[0], step[2])
+    if kind == PUT:
+        return Footprint({key}, {}, [], {key})
+    if kind in (GET, TTL):
+        return Footprint({key}, {key: kind == TTL}, [], set())
+    return Footprint({key}, {key: False}, [key], {key})
 
 
 def merge_reads(footprints: Iterable[Footprint]) -> dict[bytes, bool]:
@@ -226,7 +236,7 @@ class BufferedExecutor:
         self._writes: dict[bytes, BufferedWrite] = {}  # Those of the current command.
         # The writes of each earlier command that has any, their number for each key, and what they have left.
         self._members: list[list[Write]] = []
-        self._write_counts = Counter[bytes]()
+        self._write_counts: dict[bytes, int] = {}
         self._write_count = self._max_writes_of_key = 0
         self._earlier_values: dict[bytes, bytes | None] = {}
         self._earlier_left_ms: dict[bytes, int] = {}
@@ -407,8 +417,8 @@ class BufferedExecutor:
         for key, write in self._writes.items():
             if operations := self._operations_for(key, write):
                 member += operations
-                self._write_counts[key] += len(operations)
-                self._max_writes_of_key = max(self._max_writes_of_key, self._write_counts[key])
+                count = self._write_counts[key] = self._write_counts.get(key, 0) + len(operations)
+                self._max_writes_of_key = max(self._max_writes_of_key, count)
             self._earlier_values[key] = write.value
             if write.ttl_ms is not None:
                 self._earlier_left_ms[key] = ABSENT if write.value is None else write.ttl_ms or NO_TTL

@@ -50,6 +50,7 @@ from shardkv.client.core.commit.participants import (
     Attempt,
     Decision,
     PartSession,
+    Share,
     merge_bodies,
     span_of,
     split_to_fit,
@@ -151,8 +152,6 @@ MAX_UNACKED = 4096  # With more unacknowledged sequence numbers than this, the c
 MAX_LISTS_BYTES = MAX_SHARD_BYTES // 2
 
 Span = tuple[bytes, bytes]
-# A shard's share of a body: its expectations, its ranges and its writes, with the items of `Body`.
-Share = tuple[list[Any], list[Any], list[Any]]
 
 
 class Part(NamedTuple):

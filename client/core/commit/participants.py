@@ -16,6 +16,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 from enum import Enum
 from itertools import batched, chain
+from typing import Any
 
 from shardkv.client.core.commit.part_sizes import PART_FILL_BYTES, ValueSizes, kept_bytes
 from shardkv.client.core.operations import Session
@@ -31,6 +32,9 @@ from shardkv.wire.kv.transactions import (
     ParticipantStatus,
     Span,
 )
+
+# A share of a body: its expectations, its ranges and its writes, with the items of `Body`.
+Share = tuple[list[Any], list[Any], list[Any]]
 
 
 def split_to_fit(body: Body, max_bytes: int, value_sizes: ValueSizes | None = None) -> list[Body]:
@@ -100,14 +104,17 @@ def _indivisible_units(body: Body) -> list[Body]:
         index = bisect_right(starts, key) - 1
         return starts[index] if index >= 0 and inside(key, *merged_ranges[index]) else key
 
-    units = defaultdict[bytes, list[Body]](list)
+    units = defaultdict[bytes, Share](lambda: ([], [], []))
     for expectation in body.expected:
-        units[unit_start(expectation[0])].append(Body(expected=(expectation,)))
+        units[unit_start(expectation[0])][0].append(expectation)
     for expected_range in body.ranges:
-        units[unit_start(expected_range[0])].append(Body(ranges=(expected_range,)))
+        units[unit_start(expected_range[0])][1].append(expected_range)
     for write in body.writes:
-        units[unit_start(write[1])].append(Body(writes=(write,)))
-    return [merge_bodies(units[start]) for start in sorted(units)]
+        units[unit_start(write[1])][2].append(write)
+    return [
+        Body(tuple(expected), tuple(ranges), tuple(writes))
+        for _, (expected, ranges, writes) in sorted(units.items())
+    ]
 
 
 def merge_bodies(bodies: Sequence[Body]) -> Body:
