@@ -25,6 +25,11 @@ class KeysBlocked(DeadlineExceeded, kind="KeysBlocked"):
         self.keys = keys  # The keys that may be the cause.
 
 
+def impossible_delete(key: bytes) -> Body:
+    """A delete whose expectations contradict each other. A server first checks for space and locks."""
+    return Body(expected=((key, None), (key, b"")), writes=((DELETE, key, b""),))
+
+
 class BlockedKeys:
     """The running probes of one clerk. All commands that wait for a key share its probe."""
 
@@ -45,10 +50,8 @@ class BlockedKeys:
         return self.probes[key]
 
     async def _probe(self, key: bytes) -> None:
-        # The two expectations contradict each other. A server checks the key's locks before them.
-        body = Body(expected=((key, None), (key, b"")), writes=((DELETE, key, b""),))
         try:
             with suppress(ShardKVError):  # If the error concerns a command too, its own commit reports it.
-                await self._commit(body)
+                await self._commit(impossible_delete(key))
         finally:
             del self.probes[key]

@@ -30,6 +30,7 @@ from shardkv.client.errors import (
     BadRequest,
     DeadlineExceeded,
     OutcomeUnknown,
+    OutOfSpace,
     PermissionDenied,
     ShardKVError,
     TransactionTooLarge,
@@ -41,7 +42,7 @@ from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.client.txn.read_fences import ReadSet, Values
 from shardkv.proxy.clerk import LoginClerk
-from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked
+from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked, impossible_delete
 from shardkv.resp.commands.keyspace import RangeWork
 from shardkv.resp.deadlines import SHORT_WAIT_SHARE, Deadline, Groups
 from shardkv.resp.dispatch import Work
@@ -71,7 +72,6 @@ from shardkv.wire.kv.transactions import (
     COUNTED_DELETE,
     MAX_DELETES,
     MAX_KEYS,
-    MAX_PART_DELETES,
     MAX_PART_KEYS,
     MAX_PREVIOUS_BYTES,
     Body,
@@ -440,7 +440,7 @@ class ProxyClerk(LoginClerk):
         merged = replace(body, writes=strip_marks(body.writes)[0])
         make_merged = partial(make_operation.func, merged, **make_operation.keywords)
         result = await self._send_or_withdraw(make_merged, self._internals.remaining(deadline))
-        if not is_known:
+        if not is_known and result[0] == Status.OK:  # A conflict may have hidden a real denial.
             self._merges_until = clock() + LEVEL_RETRY_SECONDS
         return result
 
@@ -491,17 +491,20 @@ class ProxyClerk(LoginClerk):
         """Delete the keys of a MULTI in one transaction. django-redis puts all keys of a pattern into one."""
         if len(deletes) > MAX_READS_IN_FLIGHT:
             self._lift_deadline()
-        if len(deletes) <= MAX_PART_DELETES:
+        if len(deletes) <= MAX_KEYS:  # Unlike the counts in votes, those of reads cannot get lost.
             with suppress(ReadTooLarge, TransactionTooLarge):
                 return await self._delete_atomically(deletes)
         try:
             return await self._delete_without_reading(deletes)
-        except (BadRequest, PermissionDenied) as error:
+        except (BadRequest, OutOfSpace, PermissionDenied) as error:
             # A group below `Feature.COUNTED_DELETES` rejects them as it does separate writes. The transaction
             # then runs as it did in 0.18. Delete in 0.20.
             keys = [step[1] for step in deletes]
             if isinstance(error, PermissionDenied) and await self.find_unreadable(keys, self.time_left()):
                 raise
+            # On a nearly full disk, a server of 0.18 accepts only plain deletes. A full group accepts none.
+            for key in {self.locate(key)[1]: key for key in keys}.values():
+                await self._internals.transact(impossible_delete(key), self.time_left())
             if command_count < len(deletes):
                 return await self._delete_atomically(deletes)
             return await self._delete_in_pieces(deletes, may_split_by_group=False)

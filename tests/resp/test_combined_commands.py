@@ -4,14 +4,17 @@ import asyncio
 from collections import defaultdict
 from itertools import batched, count
 from random import Random
+from unittest import mock
 
 import pytest
 
-from shardkv import UndoConflict
+from shardkv import PermissionDenied, UndoConflict
 from shardkv.raft.protocol.space import Space
 from shardkv.resp.clerk import LEVEL_RETRY_SECONDS
+from shardkv.resp.work import put
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import PREPARES
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
@@ -211,6 +214,17 @@ def test_groups_of_the_previous_level_take_pipelines_at_full_speed_until_they_ri
         assert events == {b"0/b": [b"1", b"2"]}
 
     in_world(groups=(), shards=1, controllers=1, replicas=1)(scenario)()
+
+
+@in_two_groups
+async def test_a_denial_that_is_followed_by_a_conflict_does_not_make_the_proxy_merge_writes(world):
+    """Across groups, the first answer decides whether a commit is denied or has a conflict."""
+    proxy = await start(world, retained=None)
+    client, answers = proxy.connect(), [PermissionDenied("no"), (Status.CAS_FAILED, b"")]
+    with mock.patch.object(proxy.clerk, "_send_or_withdraw", side_effect=answers):
+        await proxy.clerk.commit_blind([put(b"0/b", b""), put(b"0/z", b"")], [(b"0/b", b"")], are_separate=True)
+    _, events = await watched(world, client.pipeline([["SET", "b", number] for number in range(4)]))
+    assert events == {b"0/b": [b"0", b"1", b"2", b"3"]}
 
 
 # ---- Groups that a pipeline only reads

@@ -6,9 +6,12 @@ from unittest import mock
 
 import pytest
 
+from shardkv.raft.protocol.space import Space
 from shardkv.resp import clerk
 from shardkv.resp.read_budget import ReadBudget
 from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.transactions import MAX_PART_DELETES, unpack
 from tests.resp.concurrency import spread
 from tests.resp.simulated import intercept_commits, kind_of, multi, start_proxy, watched, with_dead_group
 from tests.sim.nodes.machine import older_release
@@ -69,7 +72,6 @@ MANY = [f"b{number:03}" for number in range(300)]
 @pytest.fixture
 def few_deletes(monkeypatch):
     """More than `MAX_PART_KEYS` deletes are committed without a read, and 0.18 would need pieces for them."""
-    monkeypatch.setattr("shardkv.resp.clerk.MAX_PART_DELETES", 256)
     monkeypatch.setattr("shardkv.resp.clerk.MAX_KEYS", 256)
     monkeypatch.setattr("shardkv.resp.clerk.MAX_DELETES", 310)
     monkeypatch.setattr("shardkv.resp.transaction.MAX_OPERATIONS", 512)
@@ -110,11 +112,58 @@ async def test_a_vote_without_its_counts_never_leads_to_wrong_ones(world):
         assert kind_of(await delete_each(client, ["b0", *MANY, "z0"])) == "-UNKNOWN"
 
 
+@in_two_groups
+async def test_a_transaction_that_can_read_its_keys_does_not_depend_on_the_counts_of_votes(world):
+    client = (await start_with_keys(world))[0].connect()
+    with mock.patch("shardkv.state.txn.participant.pack_absent_keys", return_value=b""):
+        assert await delete_each(client, ["b0", *range(MAX_PART_DELETES), "z0"]) == [
+            1,
+            *[0] * MAX_PART_DELETES,
+            1,
+        ]
+
+
 @pytest.mark.usefixtures("few_deletes")
-@in_world(groups=(), shards=1, controllers=1, replicas=1)
-async def test_groups_of_the_previous_level_still_take_a_large_transaction_of_deletes(world):
-    with older_release(Feature.COUNTED_DELETES.level - 1):
-        await world.join(1, 2)
-        await world.settle()
+@pytest.mark.parametrize("takes_deletes", [True, False])
+def test_a_large_transaction_deletes_all_or_nothing_if_a_group_lacks_space(takes_deletes, monkeypatch):
+    if not takes_deletes:  # A group whose followers are full replies so.
+        monkeypatch.setattr("shardkv.server.writes.admission.is_accepted_on_low_space", lambda *_: False)
+
+    @in_two_groups
+    async def scenario(world):
         client = (await start_with_keys(world))[0].connect()
-        assert await delete_each(client, ["b0", *MANY, "z0"]) == [1, *[0] * 300, 1]
+        world.set_space(await world.leader(2), Space.LOW)
+        await asyncio.sleep(5)
+        reply = await delete_each(client, ["b0", *MANY, "z0"])
+        if takes_deletes:
+            assert reply == [1, *[0] * 300, 1]
+        else:
+            assert "OOM" in reply and await client("EXISTS", "b0") == 1
+
+    scenario()
+
+
+def unpack_as_before(packed):
+    body = unpack(packed)
+    if body.has_counted_deletes or body.labels:
+        raise MalformedFrame("a write of an unknown kind")
+    return body
+
+
+@pytest.mark.usefixtures("few_deletes")
+@pytest.mark.parametrize("is_low", [False, True])
+def test_groups_of_the_previous_release_still_take_a_large_transaction_of_deletes(is_low, monkeypatch):
+    monkeypatch.setattr("shardkv.server.writes.low_space.unpack", unpack_as_before)
+
+    @in_world(groups=(), shards=1, controllers=1, replicas=1)
+    async def scenario(world):
+        with older_release(Feature.COUNTED_DELETES.level - 1):
+            await world.join(1, 2)
+            await world.settle()
+            client = (await start_with_keys(world))[0].connect()
+            for gid in (1, 2) if is_low else ():
+                world.set_space(await world.leader(gid), Space.LOW)
+            await asyncio.sleep(5)
+            assert await delete_each(client, ["b0", *MANY, "z0"]) == [1, *[0] * 300, 1]
+
+    scenario()
