@@ -10,6 +10,7 @@ from shardkv.client.errors import OutcomeUnknown
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.transactions import MAX_PREVIOUS_BYTES
+from tests.client.txn.fencing import calls_of
 from tests.resp.concurrency import spread
 from tests.resp.simulated import record_commits, start_proxy
 from tests.sim.nodes.machine import older_release
@@ -124,6 +125,14 @@ def test_pop_returns_a_value_that_has_come_after_its_read(size):
         assert queueing_pop.called == (size > MAX_PREVIOUS_BYTES)
 
     scenario()
+
+
+@in_world(**SMALL)
+async def test_a_pop_reads_a_large_value_once(world):
+    clerk, value = await two_groups(world), bytes(MAX_PREVIOUS_BYTES + 1)
+    await clerk.put(LOW, value)
+    calls = calls_of(world, clerk)
+    assert await clerk.pop(LOW) == value and calls == ["kv.read", "kv.write"]
 
 
 @in_world(**SMALL)
