@@ -36,7 +36,7 @@ class ExtendedCore(ClerkCore):
         self.keep_alive = LeaseKeepAlive(self, self._clerk_id, rng, send_request, router, self.renewals)
         self.job_clock = JobClock(rng)
         self.snapshots = SnapshotClient(dialer, router, rng, self._wait_for_map)
-        self._history_calls = GroupCalls(dialer, router, rng, SnapshotOptions())
+        self._history_calls = GroupCalls(dialer, router, rng, SnapshotOptions(), self.dispatcher.on_silence)
         self.read_fences = ReadFenceClient(self._history_calls, self.clocks.unreachable, dialer.rtt)
         self.shared_reads = SharedReads(self.read_fences)
 

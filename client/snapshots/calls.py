@@ -51,6 +51,7 @@ class SnapshotOptions:
 
 # After these errors, a caller with another way to read should use it: it may get no snapshot for a long time.
 NO_SNAPSHOT = (SnapshotExpired, Busy, OutOfSpace)
+MIN_SILENCE_SECONDS = 0.4  # A shorter wait for a reply may have met only a distant replica, or a pause.
 
 
 class Retriable(Exception):
@@ -76,8 +77,17 @@ class Redirected(Retriable):
 class GroupCalls:
     """Calls the replicas of groups, and owns the background tasks of one clerk's snapshots."""
 
-    def __init__(self, dialer: Dialer, router: Router, rng: Random, options: SnapshotOptions) -> None:
+    def __init__(
+        self,
+        dialer: Dialer,
+        router: Router,
+        rng: Random,
+        options: SnapshotOptions,
+        on_silence: Callable[[Gid, str], None] = lambda gid, address: None,
+    ) -> None:
+        """`on_silence` gets each replica for whose reply a call has waited in vain."""
         self._caller, self.router, self.rng, self.options = ReplicaCaller(dialer), router, rng, options
+        self._on_silence = on_silence
         self._dialer = dialer
         self.now = asyncio.get_running_loop().time
         self._tasks: dict[asyncio.Task[Any], None] = {}  # An ordered set, which keeps simulations repeatable.
@@ -144,6 +154,7 @@ class GroupCalls:
         replicas = self.router.addresses(gid)
         self.router.check_connection_later(gid, address)
         hedge = self.router.start_hedge(gid, hold_seconds=min_seconds)
+        began_at = self.now()
         try:
             result = await self._caller.call(address, method, payload, stall_seconds, deadline, replicas)
         finally:
@@ -153,6 +164,8 @@ class GroupCalls:
             return result.body
         if result.error is not None:
             self._on_failure(gid, result)
+            if self.now() - began_at >= MIN_SILENCE_SECONDS:
+                self._on_silence(gid, address)
             if is_from_other_cluster(result.error) and (replaced := self.router.replacement_error()):
                 raise replaced
             kind = Retriable if result.error.was_sent else Redirected

@@ -390,6 +390,13 @@ class Batcher:
             self._is_flush_scheduled = True
             self._clerk.after_callers(self._flush)
 
+    def on_silence(self, address: str) -> None:
+        """Avoid a replica as if a frame of this batcher had got no reply from it."""
+        addresses = self._clerk.router.addresses(self._gid)
+        if address in addresses:
+            self._replicas.plan(len(addresses), self._clock())
+            self._replicas.on_failure(addresses, address, is_unreachable=True)
+
     # ---- For the direct path
 
     def steady_leader(self) -> str:

@@ -22,6 +22,7 @@ from shardkv.client.core.operations import (
     LOAD_LANE,
     MAX_SMALL_CALL_OPERATIONS,
     PARTICIPANT_TRAFFIC,
+    READ_TRAFFIC,
     SLOWED_LANE,
     SPANNING_LANE,
     TRAFFIC_CLASS_MASK,
@@ -290,6 +291,11 @@ class Dispatcher:
             batcher = self.batchers.get((gid, WRITE_TRAFFIC))
             if batcher is not None and len(batcher.queue) >= MAX_SMALL_CALL_OPERATIONS:
                 write.lane_bits = TTL_LANE
+
+    def on_silence(self, gid: Gid, address: str) -> None:
+        """Spare the reads their own wait for a replica that has not replied to another kind of call."""
+        batcher = self.batchers.get((gid, READ_TRAFFIC)) or self._add_batcher(gid, READ_TRAFFIC)
+        batcher.on_silence(address)
 
     def report_overdue_replies(self, now: float) -> None:
         for (gid, _), batcher in self.batchers.items():

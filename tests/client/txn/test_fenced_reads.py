@@ -169,7 +169,8 @@ async def test_a_clerk_that_cannot_reach_a_leader_reads_from_its_followers(world
     world.network.isolate(world.host_of(clerk).name, [(await world.leader(1)).address])
 
     async def read():
-        assert await clerk.read_atomic(KEYS) == {HERE: b"1", THERE: None}
+        # The time suffices for one wait for the leader, but not for two.
+        assert await clerk.read_atomic(KEYS, timeout=1.6) == {HERE: b"1", THERE: None}
 
     await read()
     assert len(await repeat([read], 1)) > 20
