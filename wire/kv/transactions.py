@@ -108,7 +108,7 @@ class Report(IntEnum):
     # A participant's statuses YES and COMMITTED have the result of each write (`pack_write_results`).
     RESULTS = 1
     # A single-group transaction with one write returns the value that its key had before (`pack_previous`). If
-    # that exceeds `MAX_PREVIOUS_BYTES`, it fails with VALUE_TOO_LARGE.
+    # that exceeds `MAX_PREVIOUS_BYTES`, it fails with VALUE_TOO_LARGE. Deleting an absent key gives NOT_FOUND.
     PREVIOUS = 2
 
 

@@ -348,6 +348,8 @@ class SingleGroupTransactions:
             max_new_bytes,
         )
         previous = batch.value(written[0]) if body.report else None
+        if body.report and previous is None and not outcome.status and body.writes[0][0] == DELETE:
+            return bytes([Status.NOT_FOUND]), self._read_bytes  # `settle` must not say that a value was popped.
         if previous and not outcome.status and len(previous) > MAX_PREVIOUS_BYTES:
             outcome = Outcome(Status.VALUE_TOO_LARGE, written[0])
         self._outcomes[outcome.status] += 1

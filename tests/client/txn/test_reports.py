@@ -148,6 +148,26 @@ async def test_a_pop_whose_reply_is_lost_during_a_move_is_applied_once(world):
     assert await clerk.pop(LOW, timeout=60) == b"10" and await other.get(LOW) == b"next"
 
 
+@pytest.mark.parametrize("has_rival", [False, True])
+def test_settle_tells_whether_a_pop_has_deleted_the_value(has_rival):
+    @in_world(**SMALL)
+    async def scenario(world):
+        clerk, other = await two_groups(world), world.clerk()
+        rivals = [other] if has_rival else []
+
+        async def pop_first():
+            if rivals:
+                assert await rivals.pop().pop(LOW) == b"10"
+
+        change_after_each_read(world, pop_first)
+        lose_next_replies(world, clerk, lambda: asyncio.sleep(2))
+        with pytest.raises(OutcomeUnknown) as unknown:
+            await clerk.pop(LOW, timeout=1)
+        assert await clerk.settle(unknown.value) is not has_rival
+
+    scenario()
+
+
 @pytest.mark.parametrize(
     ("command", "value", "has_ttl"),
     [
