@@ -429,17 +429,22 @@ class CasWithAlternative(tuple[int, bytes, bytes]):
 class WriteCollector:
     """The base of transactions, atomic builders and batches, which send their writes later."""
 
-    _unfinished_calls = 0  # The calls with `within` that have yet to add a write (`client/queues/within.py`).
+    # Why each call with `within` has yet to add its write (`client/queues/within.py`).
+    _unfinished_calls: tuple[Exception, ...] = ()
 
     def _check_has_all_writes(self) -> None:
         if self._unfinished_calls:
             raise TransactionMisused(
                 "nothing was sent, because a call with `within` has not added its write: await that call first"
-            )
+            ) from self._unfinished_calls[0]
 
 
-def count_unfinished_calls(collector: WriteCollector, change: int) -> None:
-    collector._unfinished_calls += change
+def add_unfinished_call(collector: WriteCollector, cause: Exception) -> None:
+    collector._unfinished_calls += (cause,)
+
+
+def remove_unfinished_call(collector: WriteCollector, cause: Exception) -> None:
+    collector._unfinished_calls = tuple(each for each in collector._unfinished_calls if each is not cause)
 
 
 class BatchBuilder(WriteCollector):

@@ -13,7 +13,7 @@ from inspect import markcoroutinefunction
 from typing import Any, cast
 
 from shardkv.client._async.transactions import AsyncTransactions, fetch_limits
-from shardkv.client.core.requests import count_unfinished_calls
+from shardkv.client.core.requests import add_unfinished_call, remove_unfinished_call
 from shardkv.client.errors import KeyTooLarge, ValueTooLarge
 from shardkv.client.namespace.translation import Writer, WriterView, writer_behind
 
@@ -33,12 +33,13 @@ def writes_when_called[F: Call](clerk_of: Callable[[Any], AsyncTransactions]) ->
                 coroutine.send(None)
             except StopIteration as end:
                 return _return(end.value)
-            except Exception:
+            except Exception as error:
                 # The `await` raises the error, unless it came from an unknown size limit or the lack of a loop.
                 writer = writer_behind(within)
-                count_unfinished_calls(writer, 1)
+                add_unfinished_call(writer, error)
                 learn_limits = partial(fetch_limits, clerk_of(queue), kwargs.get("timeout"))
-                return _repeat(partial(method, queue, *args, **kwargs), writer, learn_limits)
+                on_end = partial(remove_unfinished_call, writer, error)
+                return _repeat(partial(method, queue, *args, **kwargs), learn_limits, on_end)
             raise AssertionError("a call with `within` has suspended")
 
         return cast(F, markcoroutinefunction(call))
@@ -50,11 +51,11 @@ async def _return[T](result: T) -> T:
     return result
 
 
-async def _repeat(call: Call, writer: Writer, learn_limits: Call) -> Any:
+async def _repeat(call: Call, learn_limits: Call, on_end: Callable[[], None]) -> Any:
     try:
         with suppress(KeyTooLarge, ValueTooLarge):
             return await call()
         await learn_limits()
         return await call()
     finally:
-        count_unfinished_calls(writer, -1)
+        on_end()

@@ -234,11 +234,11 @@ async def test_a_call_with_within_that_is_not_awaited_loses_no_write(world: Worl
                 queue.reinstate(job, within=view(writer)).close()
             assert await queue.purge() == 1
 
-            with pytest.raises(TransactionMisused, match="await that call"):
+            with pytest.raises(TransactionMisused, match="await that call") as raised:
                 async with begin() as writer:
                     writer.put("record", "")
                     queue.put(bytes(2 << 20), within=view(writer)).close()
-            assert not await clerk.exists("record")
+            assert isinstance(raised.value.__cause__, ValueTooLarge) and not await clerk.exists("record")
 
 
 @in_small_world
