@@ -45,6 +45,7 @@ SECOND_HEADER = (
 SPACE_BEFORE_QUOTE = (
     f"a space precedes a cell's quotation marks: delete it. If both are part of the cell, {QUOTING_HINT}"
 )
+RULE_CELL = re.compile(r"\s*(:?-+:?)?\s*")  # A cell of the line below a Markdown table's header.
 SPACED_QUOTE = re.compile(r'[ \t]+"')
 
 
@@ -73,6 +74,7 @@ class Table(ABC):
         self._last_doubtful_line = 0 if is_header_certain or self.is_dump else self.line + MAX_TITLE_LINES
         self._rows_like_headers = Occurrences()
         self._rows_like_comments = Occurrences()
+        self._repeated_headers = Occurrences()
 
     @abstractmethod
     def unescaped(self, cells: list[str]) -> list[str]:
@@ -98,7 +100,11 @@ class Table(ABC):
                     reason += f". Otherwise, {two_headers(self._header.first_line, number)}"
                 raise ValueError(reason)
         if self._is_repeated_header(cells):
+            self._repeated_headers.add(number)
             return None
+        is_first_row = number == self._header.last_line + 1
+        if is_first_row and self.separator == "|" and all(map(RULE_CELL.fullmatch, cells)):
+            raise ValueError("this line may be the rule of a Markdown table: delete it, or move it down")
         record = self._record(number, cells)
         if is_like_header and record is not None:
             self._rows_like_headers.add(number)
@@ -111,6 +117,7 @@ class Table(ABC):
         advice = f"If line {self._header.first_line} is not the header, give --header-line"
         self._rows_like_headers.warn(report, f"the row names a column, but was loaded as data. {advice}")
         self._rows_like_comments.warn(report, "the line looks like a comment, but was loaded as a row")
+        self._repeated_headers.warn(report, "the line repeats the header, and was skipped")
 
     def _is_repeated_header(self, cells: list[str]) -> bool:
         """Whether the row repeats the header, as in concatenated files.

@@ -215,3 +215,16 @@ def test_a_bad_pipe_changes_nothing_and_a_load_resumes(shardkv_clerk, option, fo
     assert shardkv_clerk.count() == 0
     assert load(good, "--after", "4999").returncode == 0
     assert dict(shardkv_clerk.scan()) == {b"p/k4999": b"1", b"p/last": b"1"}
+
+
+def test_a_repeated_header_is_reported():
+    report = Report()
+    assert read("key,value,ttl\na,1,\nkey,value,ttl\nb,2,\n", report=report) == [("a", "1"), ("b", "2")]
+    (note,) = report.notes
+    assert "line 3" in note and "repeats the header" in note
+
+
+def test_the_rule_of_a_markdown_table_is_no_row():
+    with pytest.raises(BadRecord, match="Markdown"):
+        read("|key|value|\n|--|:-:|\n|a|1|\n")
+    assert read("|key|value|\n|a|1|\n|--|--|\n") == [("a", "1"), ("--", "--")]
