@@ -38,7 +38,7 @@ _partial_records: dict[int, tuple[ref[object] | None, str]] = {}
 def unknown_field_error(subject: str, field: str) -> ValueError:
     return ValueError(
         f"{subject} has the field {field!r}, which this type lacks, so a write could erase it. Add the field, "
-        'keep unknown fields with `extra="allow"`, or remove the field in a `before` validator'
+        'use a model with `extra="allow"`, or remove the field in a `before` validator'
     )
 
 

@@ -186,8 +186,9 @@ def load(
     called after its position, as in `column 1`.
 
     With --row-key, any table can be loaded. CSV cells stay text, and `ttl` and `encoding` are ordinary columns.
-    Empty and duplicate keys are rejected. A row may lack its last empty cells. --row-key keeps the spaces
-    around keys, and loads a row of totals like any other.
+    Empty and duplicate keys are rejected. A row may lack its last empty cells, unless it could be a footnote
+    or the end of a truncated file. --row-key keeps the spaces around keys, and loads a row of totals like any
+    other.
 
     CSV may have `#` comments and a title above its header, columns in any order, `;`, tabs or `|` as
     separators, blank lines, and quoted line breaks, which become line feeds. JSON may be one array of objects,
