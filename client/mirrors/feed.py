@@ -15,17 +15,17 @@ that loop nor a forked child.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from math import inf
 from typing import Self
 
 from sortedcontainers import SortedList
 
-from shardkv.client.mirrors.holds import Hold, Holds
+from shardkv.client.mirrors.holds import UNLISTED_VERSION, Hold, Holds
 from shardkv.client.mirrors.own_writes import OwnWrite, OwnWrites
 from shardkv.client.watches.feeds import Feed, WatchRequest
-from shardkv.client.watches.manager import Event, Reset, WatchBuffer
+from shardkv.client.watches.manager import Change, Delivery, Reset, WatchBuffer
 from shardkv.wire.kv.versions import ABSENT, ANY_VERSION
 from shardkv.wire.util.tasks import cancel, running_loop
 
@@ -39,11 +39,11 @@ class PairFeed(Feed):
     def __init__(self, request: WatchRequest, previous: Self | None) -> None:
         super().__init__(request, previous)
         self.pairs: Changes = {}  # None is a tombstone, which exists only during an update.
-        # Each page of a listing has a `Reset`. With this index, its cost follows the keys in its own range.
+        # With this index, the cost of a listing's page follows the keys in its own range.
         self._keys: SortedList[bytes] = SortedList()
         self.own_writes: OwnWrites = OwnWrites(None if previous is None else previous.own_writes)
         self._holds = Holds(request.span)
-        # The own writes that wait until the watch has passed them, because they are unlisted or deferred.
+        # The deferred own writes, which wait until the watch has passed them.
         self._awaited: dict[OwnWrite, Hold] = {}
         self._watch_confirmed_at = -inf  # The buffer's `confirmed_at` after the last reply.
         self._probe_timer: asyncio.TimerHandle | None = None
@@ -70,7 +70,14 @@ class PairFeed(Feed):
             return False
         holds, deliveries = self._holds, buffer.take_deliveries()
         self.listing_replies += any(delivery.update.reset for delivery in deliveries)
-        events = holds.receive(deliveries, buffer.last_poll, self._watch_confirmed_at, self.loop.time())
+        deliveries = [self._differences(each) if each.update.reset else each for each in deliveries]
+        events = holds.receive(
+            deliveries,
+            buffer.last_poll,
+            self._watch_confirmed_at,
+            self.loop.time(),
+            needs_probe=bool(self.own_writes.ahead),  # This is step 4 in `own_writes.py`.
+        )
         self._watch_confirmed_at = buffer.confirmed_at
         if events:
             self._apply(events)
@@ -85,25 +92,35 @@ class PairFeed(Feed):
             return True
         return has_changed
 
-    def _apply(self, events: Sequence[Event]) -> None:
-        pairs, keys = self.pairs, self._keys
-        changes: Changes = {}
-        for event in events:
-            if isinstance(event, Reset):
-                # All keys of the range count as deleted, unless the events that follow list them again.
-                first = keys.bisect_left(event.start)
-                after = keys.bisect_left(event.end) if event.end else None
-                changes.update(dict.fromkeys(keys[first:after]))
-                del keys[first:after]
-                continue
-            existed = changes.get(event.key, pairs.get(event.key)) is not None
-            changes[event.key] = None if event.value is None else (event.value, event.version)
-            if existed and event.value is None:
-                keys.remove(event.key)
-            elif not existed and event.value is not None:
-                keys.add(event.key)
+    def _differences(self, page: Delivery) -> Delivery:
+        """Reduce a page of a listing to the keys that may differ, with a deletion for each that it lacks.
+
+        No transaction has changed the other keys, so they keep following while the page is held.
+        """
+        reset = page.events[0]
+        assert isinstance(reset, Reset)
+        start, end = reset.start, reset.end
+        listed = {event.key: event for event in page.events if isinstance(event, Change)}
+        ahead = self.own_writes.on_listing(start, end, listed)
+        # For these keys, `pairs` may differ from the watch's last event.
+        unsettled = {*self._holds.held_keys(start, end), *ahead}
+        shown = self._keys.irange(start, end or None, inclusive=(True, False))
+        changes = [
+            Change(key, None, reset._told, 0, version=ahead.get(key, UNLISTED_VERSION))
+            for key in sorted(unsettled.union(shown) - listed.keys())
+        ]
+        for key, change in listed.items():
+            if key in unsettled or self.pairs.get(key) != (change.value, change.version):
+                changes.append(change)
+        return page._replace(events=changes)
+
+    def _apply(self, events: Sequence[Change]) -> None:
         self.own_writes.on_events(events)
-        self._keep_own_writes(changes, self.own_writes.ahead.values())
+        changes: Changes = {
+            event.key: None if event.value is None else (event.value, event.version) for event in events
+        }
+        for key in self.own_writes.ahead:
+            changes.pop(key, None)  # This change is older than the own write, which `pairs` has already.
         self._publish(changes)
 
     def _confirm(self, buffer: WatchBuffer) -> None:
@@ -121,61 +138,37 @@ class PairFeed(Feed):
     def _record(self, write: OwnWrite) -> None:
         if write.seen_version < write.version and not self._may_be_ahead(write):
             write.is_deferred = True
-            self._await_watch(write)
+            last_poll = 0 if self.buffer is None else self.buffer.last_poll
+            self._awaited[write] = self._holds.await_key(write.key, last_poll, write.began_at)
         else:
             if self.own_writes.on_success(write):
-                self._check_if_unlisted(write)
-                self._publish_own(write)
+                self._publish({write.key: None if write.value is None else (write.value, write.version)})
             write.is_recorded = True
         self._probe()
         self._wake()
 
     def _may_be_ahead(self, write: OwnWrite) -> bool:
         """Whether a successful write rests on no change that the mirror has yet to show."""
+        if write.is_unlisted:
+            return False
         _, shown_version = self.pairs.get(write.key) or (None, ABSENT)
         if write.expected == shown_version != ABSENT:
             return True  # The key has had no change since the one that is shown.
         return write.expected in (shown_version, ANY_VERSION) and self._holds.hold_of(write.key) is None
 
-    def _keep_own_writes(self, changes: Changes, ahead: Iterable[OwnWrite]) -> None:
-        """Remove the changes that are older than the own writes, which `pairs` has already."""
-        for write in ahead:
-            if write.key in changes:
-                del changes[write.key]
-                self._index(write)
-            self._check_if_unlisted(write)
-
-    def _publish_own(self, write: OwnWrite) -> None:
-        self._index(write)
-        self._publish({write.key: None if write.value is None else (write.value, write.version)})
-
-    def _index(self, write: OwnWrite) -> None:
-        """Make the index have the write's key, unless the write is a delete."""
-        self._keys.discard(write.key)
-        if write.value is not None:
-            self._keys.add(write.key)
-
     def _publish(self, changes: Changes) -> None:
-        pairs = self.pairs
+        pairs, keys = self.pairs, self._keys
+        for key, versioned in changes.items():
+            if versioned is None:
+                keys.discard(key)
+            elif key not in pairs:
+                keys.add(key)
         pairs.update(changes)  # Other threads see all changes in one atomic step.
         for key, versioned in changes.items():
             if versioned is None:
                 del pairs[key]
         self.count = len(pairs)
         self.updates += 1  # This comes last, so that a waiter that has seen this number has seen the changes.
-
-    # ---- Own writes that wait for the watch
-
-    def _check_if_unlisted(self, write: OwnWrite) -> None:
-        if write.is_unlisted and write not in self._awaited:
-            if write.value is not None:
-                # The listing may have been confirmed before the write's reply arrived.
-                self.confirmed_at = min(self.confirmed_at, write.began_at)
-            self._await_watch(write)
-
-    def _await_watch(self, write: OwnWrite) -> None:
-        last_poll = 0 if self.buffer is None else self.buffer.last_poll
-        self._awaited[write] = self._holds.await_key(write.key, last_poll, write.began_at)
 
     def _finish_awaited_writes(self) -> bool:
         """Finish the writes that the watch has delivered or passed, and return whether there were any."""
@@ -184,13 +177,9 @@ class PairFeed(Feed):
             for write, hold in self._awaited.items()
             if write.seen_version >= write.version
             or hold not in self._holds
-            or (write.is_deferred and write not in self.own_writes.under_way)  # Its caller has given up.
+            or write not in self.own_writes.under_way  # Its caller has given up.
         ]
         for write in finished:
             self._holds.cancel(self._awaited.pop(write))
-            if self.own_writes.is_ahead(write):  # No event has come, so the key was deleted before a listing.
-                del self.own_writes.ahead[write.key]
-                write.value = None
-                self._publish_own(write)
             write.is_recorded = True
         return bool(finished)

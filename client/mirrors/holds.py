@@ -19,7 +19,8 @@ indirectly. A later change that needs no proof joins the hold of its key, so tha
 A page of a listing or of the change log does not name its transactions, except for those that may still be
 prepared elsewhere. All others were resolved everywhere when it was read, so they are whole once the mirror's
 entire range is proved. Until then, one hold, the *reload*, is *open*: it takes the events of all pages and of
-all other holds, because any of these may belong together.
+all other holds, because any of these may belong together. The feed reduces each page of a listing to the keys
+that may differ, so that the other keys keep following. So all events here are changes, and none is a `Reset`.
 """
 
 from __future__ import annotations
@@ -28,8 +29,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from math import inf
+from typing import cast
 
-from shardkv.client.watches.manager import OPTIONS, Delivery, Event, Reset
+from sortedcontainers import SortedDict
+
+from shardkv.client.watches.manager import OPTIONS, Change, Delivery
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.kv.watches import NamedTransaction, Span, TransactionReport
 
@@ -38,6 +42,8 @@ HOLD_BYTES = 2000  # The memory that a hold takes without its events.
 # The first and the longest delay of a probe. Most parts arrive without one, and it interrupts a long poll.
 FIRST_PROBE_SECONDS = 0.02
 MAX_PROBE_SECONDS = 1.0
+# The version of a deletion that follows from a listing. It is below that of any write.
+UNLISTED_VERSION = 1
 
 
 @dataclass(slots=True, eq=False)
@@ -51,8 +57,8 @@ class Hold:
     awaited_key: bytes | None = None  # This is set by `Holds.await_key`.
     probe_at: float = -inf  # The loop time from which the unproved ranges are probed.
     probe_seconds: float = FIRST_PROBE_SECONDS
-    # The last event of each key, and the last `Reset` of each range, with their numbers in order of arrival.
-    events: dict[bytes | Span, tuple[int, Event]] = field(default_factory=dict)
+    # The last event of each key, with its number in order of arrival.
+    events: dict[bytes, tuple[int, Change]] = field(default_factory=dict)
     blocks: set[Hold] = field(default_factory=set)
     size_bytes: int = HOLD_BYTES
 
@@ -65,12 +71,12 @@ class Holds:
         self.is_loading = True  # Until the first reload is released, nobody reads the pairs.
         self._holds: dict[Hold, None] = {}
         self._by_transaction: dict[int, Hold] = {}
-        self._by_key: dict[bytes, Hold] = {}  # The hold with the last change of each key.
+        self._by_key: SortedDict[bytes, Hold] = SortedDict()  # The hold with the last change of each key.
         self._reload: Hold | None = None
-        self._listed = NO_KEYS  # The reload holds all keys of these ranges.
+        self._listed = NO_KEYS  # The ranges whose listing is in the reload.
         self._pages: set[Hold] = set()  # The unproved pages, which keep the reload open.
         self._numbers = count()
-        self._ready: list[Event] = []
+        self._ready: list[Change] = []
 
         # These describe the reply that is being processed.
         self._last_poll = 0
@@ -90,7 +96,12 @@ class Holds:
         return sum([hold.size_bytes for hold in self._holds if hold.awaited_key is None]) > MAX_HELD_BYTES
 
     def hold_of(self, key: bytes) -> Hold | None:
-        return self._by_key.get(key) or (self._reload if self._listed.span_of(key) else None)
+        is_being_loaded = self.is_loading and self._listed.span_of(key)
+        return self._by_key.get(key) or (self._reload if is_being_loaded else None)
+
+    def held_keys(self, start: bytes, end: bytes) -> Iterable[bytes]:
+        """The keys in [start, end) that have held events."""
+        return self._by_key.irange(start, end or None, inclusive=(True, False))
 
     def probes(self, now: float) -> tuple[KeyRanges, float]:
         """The ranges to probe now, and the time at which more become due."""
@@ -115,25 +126,28 @@ class Holds:
         """Forget all held events. The caller must list the whole range again."""
         self._confirmed_at = self.confirmed_at
         self._holds = {hold: None for hold in self._holds if hold.awaited_key is not None}
-        self._by_transaction, self._by_key, self._pages = {}, {}, set()
+        self._by_transaction, self._by_key, self._pages = {}, SortedDict(), set()
         self._reload, self._listed = None, NO_KEYS
         self._begin_page()
 
     def receive(
-        self, deliveries: Sequence[Delivery], last_poll: int, confirmed_at: float, now: float
-    ) -> list[Event]:
+        self, deliveries: Sequence[Delivery], last_poll: int, confirmed_at: float, now: float, needs_probe: bool
+    ) -> list[Change]:
         """Process one reply, and return the events that may be shown, in order for each key.
 
-        `confirmed_at` is the time as of which the watch was current before this reply.
+        `confirmed_at` is the time as of which the watch was current before this reply. With `needs_probe`, its
+        pages do not prove their own ranges.
         """
         self._last_poll, self._confirmed_at = last_poll, confirmed_at
         named: set[Hold] = set()  # The holds of which this reply has a part.
         # The shard's source could not name the transactions that have migrated with the shard.
         has_arrival = self._pages and any(delivery.segment.is_arriving for delivery in deliveries)
         if has_arrival or any(_report_of(delivery).has_unnamed for delivery in deliveries):
-            named.add(self._begin_page())
+            page = self._begin_page()
+            if not needs_probe:
+                named.add(page)
         for delivery in deliveries:
-            events, report = delivery.events, _report_of(delivery)
+            events, report = cast("Sequence[Change]", delivery.events), _report_of(delivery)
             position = 0
             if report.has_unnamed:
                 self._add_page(events, delivery.update.reset)
@@ -187,7 +201,7 @@ class Holds:
         hold.blocks = {self._reload} if hold.awaited_key is None else set()
         self._reload.blocks.add(hold)
 
-    def _add_page(self, events: Sequence[Event], listed: Span | None) -> None:
+    def _add_page(self, events: Sequence[Change], listed: Span | None) -> None:
         reload = self._reload
         assert reload is not None
         if listed is not None:
@@ -196,18 +210,18 @@ class Holds:
             self._listed = KeyRanges.of([*self._listed, listed])
         self._keep(reload, events)
 
-    def _add_separately(self, events: Sequence[Event]) -> None:
+    def _add_separately(self, events: Sequence[Change]) -> None:
         if not self._holds:
             self._ready += events
             return
         for event in events:
             self._add_together([event], None)
 
-    def _add_together(self, events: Sequence[Event], hold: Hold | None) -> None:
+    def _add_together(self, events: Sequence[Change], hold: Hold | None) -> None:
         """Add the changes of one transaction. It has no `hold` if these are all that it has in the range."""
         if hold is not None and self._pages:
             hold = self._reload
-        keys = [event.key for event in events if not isinstance(event, Reset)]
+        keys = [event.key for event in events]
         earlier = set(filter(None, map(self.hold_of, keys)))
         if hold is None:
             if not earlier:
@@ -218,21 +232,19 @@ class Holds:
             other.blocks.add(hold)
         self._keep(hold, events)
 
-    def _keep(self, hold: Hold, events: Sequence[Event]) -> None:
+    def _keep(self, hold: Hold, events: Sequence[Change]) -> None:
         is_reload = hold is self._reload
         if is_reload and self.is_loading:
             self._ready += events  # This spreads the work of the first load over its pages.
             return
         for event, number in zip(events, self._numbers, strict=False):
-            if isinstance(event, Reset):
-                hold.events[event.start, event.end] = number, event
-                continue
-            if event.key in hold.events:
-                _, replaced = hold.events[event.key]
+            key = event.key
+            if key in hold.events:
+                _, replaced = hold.events[key]
                 hold.size_bytes -= _size_of(replaced, is_reload)
-            hold.events[event.key] = number, event
+            hold.events[key] = number, event
             hold.size_bytes += _size_of(event, is_reload)
-            self._by_key[event.key] = hold
+            self._by_key[key] = hold
 
     # ---- Releasing
 
@@ -286,19 +298,19 @@ class Holds:
         del self._holds[hold]
         self._by_transaction.pop(hold.transaction, None)
         for key in hold.events:
-            if isinstance(key, bytes) and self._by_key.get(key) is hold:
+            if self._by_key.get(key) is hold:
                 del self._by_key[key]
         if hold is self._reload:
             self._reload, self._listed, self.is_loading = None, NO_KEYS, False
 
 
-def _events_in_order(holds: Iterable[Hold]) -> list[Event]:
+def _events_in_order(holds: Iterable[Hold]) -> list[Change]:
     return [event for _, event in sorted([numbered for hold in holds for numbered in hold.events.values()])]
 
 
-def _size_of(event: Event, is_in_reload: bool = False) -> int:
-    """The values in a reload are at most a second copy of the mirror, so only its deletions count."""
-    if isinstance(event, Reset) or (is_in_reload and event.value is not None):
+def _size_of(event: Change, is_in_reload: bool = False) -> int:
+    """A reload's values and unlisted keys are at most a second copy of the mirror, so they do not count."""
+    if is_in_reload and (event.value is not None or event.version == UNLISTED_VERSION):
         return 0
     return OPTIONS.event_overhead_bytes + len(event.key) + len(event.value or b"")
 

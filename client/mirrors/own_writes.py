@@ -12,10 +12,11 @@ elections, and a watch orders the changes of each key, so no cluster-wide revisi
 2. If the write succeeds with a higher version, show it. It is now *ahead* of the watch, whose older events for
    the key are ignored.
 3. It stops being ahead when the watch delivers the same or a higher version.
-4. A listing reports no deletions. If it lacks the key, it is either older than the write, or the key was
-   deleted afterwards, and no event will ever say so. The write is then *unlisted*, and the feed waits until the
-   watch has passed it (`holds.py`). If it is still ahead then, its key was deleted. Meanwhile, the mirror's
-   age keeps growing.
+4. A listing reports no deletions. If it lacks the key of a write that is ahead, it is either older than the
+   write, or the key was deleted afterwards, and no event will ever say so. The listing then gets a deletion
+   with the write's version, and is held until a probe has passed the write (`holds.py`). If the key was not
+   deleted, the write's own event has replaced that deletion by then.
+5. If a listing lacks the key of a write that is still under way, that write is *unlisted*, and never ahead.
 
 A write is never ahead if it may rest on a change that the mirror does not show, because that change may be part
 of a transaction. It shows when the watch delivers it, and its caller waits for that.
@@ -24,11 +25,11 @@ of a transaction. It shows when the watch delivers it, and its caller waits for 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Self
 
-from shardkv.client.watches.manager import Event, Reset
+from shardkv.client.watches.manager import Change
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.kv.versions import ANY_VERSION
 
@@ -42,7 +43,7 @@ class OwnWrite:
     expected: int | None  # The version that the key must have.
     version: int = 0  # The version that the servers gave it, or 0 until it has succeeded.
     seen_version: int = 0  # The highest version of the key from any other source since the write began.
-    is_unlisted: bool = False  # A listing lacks the key, and no event has explained why.
+    is_unlisted: bool = False  # A listing that lacks the key has arrived before the reply.
     is_deferred: bool = False  # It has succeeded, but cannot be ahead.
     is_recorded: bool = False  # The mirror shows this write or a later one.
     began_at: float = 0.0  # The `boot_time` before it was sent. No later change of its key is older.
@@ -70,7 +71,7 @@ class OwnWrites:
         self.ahead[write.key] = write
         return True
 
-    def on_events(self, events: Sequence[Event]) -> None:
+    def on_events(self, events: Sequence[Change]) -> None:
         """Record the events of one reply. The mirror must ignore those whose keys are still `ahead`."""
         if not events or not (self.under_way or self.ahead):
             return
@@ -78,18 +79,15 @@ class OwnWrites:
         for write in [*self.under_way.copy(), *self.ahead.values()]:
             by_key[write.key].add(write)
         for event in events:
-            if isinstance(event, Reset):
-                for key, writes in by_key.items():
-                    if inside(key, event.start, event.end):
-                        for write in writes:
-                            write.is_unlisted = True  # The key's event in the listing, if any, clears this.
-                continue
             for write in by_key.get(event.key, ()):
                 # An event without a version cannot be ordered. Ignoring it could freeze the key for good.
                 write.seen_version = max(write.seen_version, event.version or ANY_VERSION)
-                write.is_unlisted = False
         # This is step 3 in the module's docstring.
         self.ahead = {key: write for key, write in self.ahead.items() if write.seen_version < write.version}
 
-    def is_ahead(self, write: OwnWrite) -> bool:
-        return self.ahead.get(write.key) is write
+    def on_listing(self, start: bytes, end: bytes, listed: Container[bytes]) -> dict[bytes, int]:
+        """Record the arrival of a page, and return the versions of the writes that are ahead in its range."""
+        for write in self.under_way.copy():
+            if inside(write.key, start, end) and write.key not in listed:
+                write.is_unlisted = True
+        return {key: write.version for key, write in self.ahead.items() if inside(key, start, end)}

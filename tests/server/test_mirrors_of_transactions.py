@@ -267,6 +267,45 @@ async def test_a_reset_shows_a_transaction_together_with_its_other_part(world):
 
 
 @two_groups
+async def test_the_keys_that_a_reset_leaves_unchanged_keep_following_while_another_group_is_down(world):
+    clerk = world.clerk()
+    await clerk.put(b"1", "same")
+    mirror, low, high = await open_mirror(world), await gid_of(world, LOW), await gid_of(world, HIGH)
+    states = record_states(mirror)
+    with mock.patch.object(WatchService, "on_state_change"):  # The waiting polls miss the commit.
+        await clerk.atomic().delete(LOW).put(b"2", "new").put(HIGH, "new").commit()
+        await asyncio.sleep(SOON)
+        await world.crash(*world.of(high))
+        await lose_changes(world, low)
+    await asyncio.sleep(3)
+    assert world.of(low)[0].group.watches.resets
+    await clerk.put(LOW, "later")
+    await clerk.put(b"1", "free")
+    assert await mirror.put_if(b"3", "free", 0, timeout=SOON)
+    await asyncio.sleep(SOON)
+    free = {b"1": b"free", b"3": b"free"}
+    assert states[-1] == OLD | free
+    await world.start(*world.of(high))
+    await asyncio.sleep(20)
+    assert states[-2:] == [OLD | free, free | {LOW: b"later", b"2": b"new", HIGH: b"new"}]
+
+
+@two_groups
+async def test_a_reset_removes_a_key_that_was_only_held(world):
+    mirror, clerk, low = await open_mirror(world), world.clerk(), await gid_of(world, LOW)
+    resume = cut_off(world, await gid_of(world, HIGH))
+    await clerk.atomic().put(b"1", "held").put(HIGH, "new").commit()
+    await asyncio.sleep(SOON)
+    with mock.patch.object(WatchService, "on_state_change"):
+        await clerk.delete(b"1")
+        await lose_changes(world, low)
+    await asyncio.sleep(3)
+    resume()
+    await asyncio.sleep(20)
+    assert dict(mirror) == {LOW: b"old", HIGH: b"new"}
+
+
+@two_groups
 async def test_a_part_from_the_change_log_waits_for_one_that_is_still_prepared(world):
     await retain(world, b"")
     mirror, gid = await open_mirror(world), await gid_of(world, LOW)

@@ -235,6 +235,28 @@ async def test_a_listing_shows_that_an_own_write_was_deleted(world: World) -> No
     assert await scene.catch_up() in ([None, b"later"], [b"later"])
 
 
+@pytest.mark.parametrize("is_reply_late", [False, True])
+def test_a_listing_shows_all_of_a_transaction_that_has_deleted_an_own_write(is_reply_late):
+    @one_replica
+    async def scenario(world):
+        scene = await Scene().open(world)
+        mirror = scene.mirror
+        await scene.stop_watch()
+        if is_reply_late:
+            scene.write_replies.clear()
+        writing = asyncio.create_task(mirror.put_if("a/k", "own", 0))
+        while await scene.other.get("a/k") is None:
+            await asyncio.sleep(SOON)
+        await scene.other.atomic().delete("a/k").put("a/moved", "own").commit()
+        await scene.lose_changes()
+        scene.polls.set()
+        assert await mirror.wait(lambda: "a/moved" in mirror, 5)
+        scene.write_replies.set()
+        assert await writing and "a/k" not in mirror
+
+    scenario()
+
+
 @one_replica
 async def test_a_listing_that_is_older_than_own_writes_does_not_hide_them(world: World) -> None:
     scene = await Scene().open(world)
@@ -332,11 +354,10 @@ async def test_a_late_reply_does_not_show_a_write_that_was_deleted_long_ago(worl
     await asyncio.sleep(MAX_AGE)
     assert "a/k" not in scene.mirror
     scene.write_replies.set()
-    assert await scene.writing
-    with pytest.raises(Stale):
-        scene.mirror.get("a/k")
+    await asyncio.sleep(SOON)
+    assert not scene.writing.done() and "a/k" not in scene.mirror._feed.pairs
     await send_probe(scene)
-    assert "a/k" not in scene.mirror
+    assert await scene.writing and "a/k" not in scene.mirror
 
 
 @one_replica
@@ -360,7 +381,7 @@ async def test_a_recent_write_that_a_listing_lacks_does_not_make_the_mirror_stal
     await asyncio.sleep(100)
     await delete_own_write_unnoticed(scene)
     await asyncio.sleep(SOON)
-    assert scene.mirror._feed._awaited and scene.mirror["a/k"] == b"own"
+    assert scene.mirror["a/k"] == b"own"
 
 
 # ---- Waiting

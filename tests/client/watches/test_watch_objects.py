@@ -13,6 +13,7 @@ import pytest
 from shardkv import Change, ClerkClosed, DeadlineExceeded, Reset, Stale, Synced, Unavailable
 from shardkv.client.mirrors.feed import PairFeed
 from shardkv.client.watches import manager as watches
+from shardkv.client.watches.manager import Delivery
 from shardkv.shardctrler.shard_map import inside
 from tests.sim.world import World, in_world
 
@@ -234,15 +235,15 @@ def test_a_mirror_applies_resets_in_place_and_agrees_with_a_dict() -> None:
     rng, feed, model = Random(1), PairFeed(mock.Mock(max_age=None), None), dict[bytes, bytes]()
     pairs, keys = feed.pairs, [bytes([number]) for number in range(1, 20)]
     for _ in range(300):
-        events = []
-        for _ in range(rng.randrange(8)):
-            key, end, value = rng.choice(keys), rng.choice([*keys, b""]), rng.choice([b"", b"v", b"w", None])
-            if rng.random() < 0.1 and (not end or key < end):
-                events.append(Reset(key, end, None, 0))
-                model = {other: model[other] for other in model if not inside(other, key, end)}
-            else:
-                events.append(Change(key, value, None, 0))
-                model = {other: kept for other, kept in (model | {key: value}).items() if kept is not None}
+        start, end = rng.choice(keys), rng.choice([*keys, b""])
+        values = {key: rng.choice([b"", b"v", b"w", None]) for key in rng.sample(keys, rng.randrange(8))}
+        events = [Change(key, value, None, 0) for key, value in values.items()]
+        if rng.random() < 0.3 and (not end or start < end):
+            listed = [each for each in events if inside(each.key, start, end) and not each.is_deleted]
+            values = {key: None for key in model if inside(key, start, end)}
+            values |= {each.key: each.value for each in listed}
+            events = feed._differences(Delivery(None, None, 0, [Reset(start, end, None, 0), *listed])).events
+        model = {key: value for key, value in (model | values).items() if value is not None}
         feed._apply(events)
         assert feed.pairs is pairs and feed.count == len(model)
         assert {key: value for key, (value, _) in pairs.items()} == model
