@@ -255,7 +255,8 @@ class Holds:
             report = _report_of(delivery)
             if report.prepared is None or not (named or report.is_probed):
                 continue
-            others = KeyRanges.of(delivery.update.ranges_of(delivery.segment)).complement()
+            elsewhere = KeyRanges.of(delivery.update.ranges_of(delivery.segment)).complement()
+            others = KeyRanges.of([*elsewhere, *report.unserved])
             for hold in list(self._holds if report.is_probed else named):
                 is_new_enough = hold in named or delivery.poll > hold.last_poll
                 if not is_new_enough or not hold.unproved:

@@ -34,7 +34,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Ownership, State
 from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.kv.key_ranges import KeyRanges
-from shardkv.wire.kv.watches import Span, WatchSegment, WatchUpdate
+from shardkv.wire.kv.watches import WatchSegment, WatchUpdate
 from shardkv.wire.util import platform
 from shardkv.wire.util.tasks import cancel
 
@@ -171,7 +171,8 @@ class Confirmations:
         """The update itself, or one with the same changes if it must not confirm the segment."""
         if not is_plain(update):
             return update
-        is_served = self.is_served(segment.ranges)
+        served = self.served_ranges()
+        is_served = all(served.covers(*span) for span in segment.ranges)
         if is_current and is_served and not self._unresolved.overlaps(segment):
             return update
         # A reassignment drops keys without an event in the change buffer. A listing finds their new owner.
@@ -179,9 +180,9 @@ class Confirmations:
         successor = WatchSegment(segment.ranges, None if is_dropped else update.cursor, self._machine.gid)
         return replace(update, segments=(successor,))
 
-    def is_served(self, ranges: Sequence[Span]) -> bool:
+    def served_ranges(self) -> KeyRanges:
         self._update_ranges()
-        return all(self._served.covers(*span) for span in ranges)
+        return self._served
 
     def _has_frozen_keys(self, segment: WatchSegment) -> bool:
         return any(self._frozen.overlaps(*span) for span in segment.ranges)

@@ -11,7 +11,7 @@ name the committed participants that are still stored. Those include every trans
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 
@@ -26,11 +26,10 @@ from shardkv.wire.kv.watches import NamedTransaction, Span, TransactionReport, W
 class TransactionReporter:
     """Adds the reports to the updates of one reply."""
 
-    def __init__(self, machine: ShardMachine, is_served: Callable[[Sequence[Span]], bool]) -> None:
-        self._machine, self._is_served = machine, is_served
-        self._named: set[tuple[bytes, int]] = (
-            set()
-        )  # All participants of the transactions that the reply names.
+    def __init__(self, machine: ShardMachine, served: KeyRanges) -> None:
+        self._machine, self._served = machine, served
+        # All participants of the transactions that the reply names.
+        self._named: set[tuple[bytes, int]] = set()
 
     def add_reports(
         self, segments: Sequence[WatchSegment], updates: Sequence[WatchUpdate]
@@ -43,15 +42,21 @@ class TransactionReporter:
                 reported.append(update)
                 continue
             ranges = update.ranges_of(segment)
-            # The target of a frozen shard may already prepare transactions.
-            if (update.reset is not None or is_plain(update)) and self._is_served(ranges):
+            if update.reset is not None or is_plain(update):
                 # While a group is down, many participants stay prepared. Only a probe needs them all.
                 wanted = None if segment.is_probe else self._named
                 prepared = self._writers(ranges, ParticipantState.PREPARED, wanted)
                 ids = frozenset(_id_of(each.session, each.participant_list.first) for each in prepared)
-                report = report._replace(prepared=ids)
+                report = report._replace(prepared=ids, unserved=self._unserved(ranges))
             reported.append(replace(update, report=report))
         return reported
+
+    def _unserved(self, ranges: Sequence[Span]) -> tuple[Span, ...]:
+        """The parts that no report proves, because a frozen shard's target may already prepare transactions."""
+        if all(self._served.covers(*span) for span in ranges):
+            return ()
+        others = self._served.complement()
+        return tuple(part for span in ranges for part in others.clip(*span))
 
     def _name_transactions(self, segment: WatchSegment, update: WatchUpdate) -> TransactionReport | None:
         if segment.scope is None or segment.is_denied:

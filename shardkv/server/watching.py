@@ -399,7 +399,7 @@ class WatchService(Service):
                     updates.append(WatchUpdate(is_lost=True))
             remaining_bytes -= size_of(updates[-1].changes, updates[-1].previous)
         if any(segment.scope for segment in segments):
-            return TransactionReporter(self._machine, self._confirmations.is_served).add_reports(
+            return TransactionReporter(self._machine, self._confirmations.served_ranges()).add_reports(
                 segments, updates
             )
         return updates

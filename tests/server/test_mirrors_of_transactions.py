@@ -13,8 +13,12 @@ from shardkv.server import large_entries, watching
 from shardkv.server.reads import pages
 from shardkv.server.watch_transactions import TransactionReporter
 from shardkv.server.watching import WatchService
+from shardkv.state.ownership import State
 from shardkv.wire.kv.frames import SETTLE
 from tests.client.one_group import operations
+from tests.helpers.waiting import eventually
+from tests.resp.concurrency import spread
+from tests.resp.simulated import multi, start_proxy
 from tests.server.retained_changes import retain
 from tests.sim.faults.lost_data import give_up
 from tests.sim.world import in_world
@@ -197,6 +201,22 @@ async def test_the_transactions_of_other_groups_show_while_one_is_unreachable(wo
     assert dict(mirror) == OLD | {b"1": b"free", b"P": b"free"}
 
 
+@in_world(groups=(1, 2, 3), shards=3, controllers=1, replicas=1)
+async def test_a_frozen_shard_holds_back_only_the_transactions_of_its_own_keys(world):
+    source, target = await gid_of(world, LOW), await gid_of(world, b"P")
+    await world.split((await world.config()).lookup(LOW).id, b"1")
+    await world.settle()
+    mirror, clerk, moving = await open_mirror(world), world.clerk(), (await world.config()).lookup(b"1").id
+    await asyncio.sleep(SOON)
+    ownership = world.of(source)[0].group.machine.ownership
+    await world.move(moving, target)
+    await eventually(lambda: any(ownership.in_state(State.FROZEN)), poll_seconds=0.0002)
+    await world.crash(*world.of(target))
+    await clerk.atomic().put(LOW, "new").put(HIGH, "new").commit()
+    await asyncio.sleep(SOON)
+    assert dict(mirror) == NEW and any(ownership.in_state(State.FROZEN))
+
+
 @two_groups
 async def test_a_mirror_does_not_wait_for_a_part_outside_its_range(world):
     await world.wait_for_levels()
@@ -346,6 +366,18 @@ async def test_a_transaction_that_needs_several_replies_shows_at_once(world):
         await world.clerk().atomic().put(LOW, "new").put(HIGH, "new").commit()
         await asyncio.sleep(SOON)
     assert states == [OLD, NEW]
+
+
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_the_redis_transactions_that_share_a_commit_show_whole(world):
+    await spread(world)
+    proxy, mirror = await start_proxy(world), await world.clerk().mirror("0/")
+    states = record_states(mirror)
+    commands = [["INCR", "e"], ["GET", "x"], *multi(["INCR", "b"], ["INCR", "y"]), ["INCR", "e"]]
+    await asyncio.gather(*(proxy.connect().pipeline(3 * commands) for _ in range(3)))
+    await asyncio.sleep(SOON)
+    assert mirror["0/b"] == b"9" and mirror["0/e"] == b"18"
+    assert all(state.get(b"0/b") == state.get(b"0/y") for state in states)
 
 
 @two_groups

@@ -61,7 +61,7 @@ def test_reports_survive_a_round_trip_and_a_damaged_one_is_at_most_malformed():
         None,
         TransactionReport([]),
         TransactionReport(named, True, frozenset()),
-        TransactionReport(named, False, frozenset({1, 9}), True),
+        TransactionReport(named, False, frozenset({1, 9}), True, ((b"b", b"c"),)),
     ]
     packed = pack_updates([WatchUpdate(CHANGES, report=report) for report in reports])
     assert [update.report for update in unpack_updates(packed)] == reports

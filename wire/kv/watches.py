@@ -95,10 +95,11 @@ class TransactionReport(NamedTuple):
     transactions: Sequence[NamedTransaction] = ()  # They are in the order of their positions.
     has_unnamed: bool = False  # Whether the changes may belong to other transactions too.
     # The ids of the named transactions that still have to write in the update's ranges. It is None unless the
-    # update reaches the replica's state, in which the group serves those ranges.
+    # update reaches the replica's state.
     prepared: frozenset[int] | None = None
     # Whether that state follows a read barrier, and `prepared` is not limited to the named transactions.
     is_probed: bool = False
+    unserved: Sequence[Span] = ()  # The parts of those ranges that the group does not serve in that state.
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +170,9 @@ class Packer:
             return
         prepared = sorted(report.prepared or ())
         self.numbers += (report.has_unnamed, report.is_probed, report.prepared is not None)
-        self.numbers += (len(prepared), len(report.transactions), *prepared)
+        self.numbers += (len(prepared), len(report.transactions), len(report.unserved), *prepared)
+        for span in report.unserved:
+            self.strings += span
         for transaction in report.transactions:
             self.numbers += (transaction.id, transaction.position, transaction.changes, len(transaction.spans))
             for span in transaction.spans:
@@ -248,13 +251,16 @@ class Unpacker:
         (has_report,) = self.numbers(1)
         if not has_report:
             return None
-        has_unnamed, is_probed, has_prepared, prepared_count, transaction_count = self.numbers(5)
+        has_unnamed, is_probed, has_prepared, prepared_count, transaction_count, unserved_count = self.numbers(
+            6
+        )
         prepared = frozenset(self.numbers(prepared_count)) if has_prepared else None
+        unserved = self.spans(unserved_count)
         transactions = []
         for _ in range(transaction_count):
             transaction_id, position, changes, span_count = self.numbers(4)
             transactions.append(NamedTransaction(transaction_id, position, changes, self.spans(span_count)))
-        return TransactionReport(transactions, bool(has_unnamed), prepared, bool(is_probed))
+        return TransactionReport(transactions, bool(has_unnamed), prepared, bool(is_probed), unserved)
 
 
 class Poll(NamedTuple):
