@@ -198,6 +198,7 @@ ALLOWED_IMPORTERS = {
     "rocksdict": ("shardkv/storage/", "bench/acceptance.py"),
     "sortedcontainers": (
         "client/mirrors/feed.py",
+        "client/mirrors/holds.py",
         "shardkv/storage/memory.py",
     ),
     "typing_extensions": ("client/",),  # Only type checkers import it.
