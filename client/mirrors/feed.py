@@ -25,7 +25,7 @@ from sortedcontainers import SortedList
 from shardkv.client.mirrors.holds import UNLISTED_VERSION, Hold, Holds
 from shardkv.client.mirrors.own_writes import OwnWrite, OwnWrites
 from shardkv.client.watches.feeds import Feed, WatchRequest
-from shardkv.client.watches.manager import Change, Delivery, Reset, WatchBuffer
+from shardkv.client.watches.manager import Change, Delivery, Reset, WatchBuffer, implied_deletion
 from shardkv.wire.kv.versions import ABSENT, ANY_VERSION
 from shardkv.wire.util.tasks import cancel, running_loop
 
@@ -106,7 +106,7 @@ class PairFeed(Feed):
         unsettled = {*self._holds.held_keys(start, end), *ahead}
         shown = self._keys.irange(start, end or None, inclusive=(True, False))
         changes = [
-            Change(key, None, reset._told, 0, version=ahead.get(key, UNLISTED_VERSION))
+            implied_deletion(reset, key, ahead.get(key, UNLISTED_VERSION))
             for key in sorted(unsettled.union(shown) - listed.keys())
         ]
         for key, change in listed.items():

@@ -239,6 +239,11 @@ class Delivery(NamedTuple):
     events: Sequence[Event]
 
 
+def implied_deletion(reset: Reset, key: bytes, version: int) -> Change:
+    """The event for a key that the listing after `reset` lacks."""
+    return Change(key, None, reset._told, 0, version=version)
+
+
 def decode_token(token: str | None, span: Span) -> ResumePoint | None:
     """Decode a resume token. Raises ValueError if it is corrupt, or belongs to a watch of another range."""
     if token is None:
