@@ -278,10 +278,8 @@ class Holds:
         if hold.awaited_key is not None:
             if earlier := self.hold_of(hold.awaited_key):
                 earlier.blocks.add(hold)
-        elif not hold.events:  # A long reload must not collect the holds of all transactions.
-            self._remove(hold)
-            if self._reload is not None:
-                self._reload.blocks.discard(hold)
+        elif not hold.events and self._reload is not None:
+            self._reload.blocks.discard(hold)  # A long reload must not collect the holds of all transactions.
 
     def _release(self) -> None:
         unvisited = [hold for hold in self._holds if hold.unproved]

@@ -11,9 +11,10 @@ from shardkv.resp.lock_polls import (
     SEND_INTERVAL_SECONDS,
     LockPolls,
 )
-from shardkv.resp.watch_turns import TURN_SECONDS
+from shardkv.resp.watch_turns import TURN_SECONDS, WatchTurns
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import multi, now, start_proxy
+from tests.sim.loop import run
 from tests.sim.world import in_world
 
 pytestmark = pytest.mark.costly
@@ -104,6 +105,27 @@ async def test_a_turn_ends_with_unwatch_and_with_its_connection(world):
     assert await seconds_of(increment(last)) < PROMPT_SECONDS and not proxy.clerk.watch_lines
 
 
+def test_a_watch_that_is_repeated_after_a_failed_read_does_not_wait_for_its_own_turn():
+    async def scenario():
+        lines, turns = {}, WatchTurns()
+        turns.on_exec([b"a"])
+        await turns.take(lines, [b"a"], 1.0)
+        assert await seconds_of(turns.take(lines, [b"a"], 1.0)) < PROMPT_SECONDS
+
+    run(scenario())
+
+
+def test_a_watch_that_has_given_up_leaves_its_line():
+    async def scenario():
+        lines, holder, waiter = {}, WatchTurns(), WatchTurns()
+        for turns in holder, waiter:
+            turns.on_exec([b"a"])
+            await turns.take(lines, [b"a"], TURN_SECONDS / 2)
+        assert holder.has_turn and not waiter.has_turn and not lines[b"a"].waiters
+
+    run(scenario())
+
+
 @in_world(**ONE_REPLICA)
 async def test_clients_take_no_turns_at_a_key_that_they_only_watch(world):
     proxy = await start_proxy(world)
@@ -167,6 +189,15 @@ def test_a_poll_fails_unsent_only_after_a_failure_that_was_sent_during_its_wait(
     assert not polls.has_failed(b"a", 0.0)
     polls.on_failure(b"a", b"token", 1.0)
     assert polls.has_failed(b"a", 0.5) and not polls.has_failed(b"a", 1.0)
+
+
+def test_a_crowd_sends_one_poll_per_interval_until_it_is_forgotten():
+    polls = LockPolls()
+    polls.on_failure(b"a", b"token", 1.0)
+    times = [1.0, 1.0 + SEND_INTERVAL_SECONDS / 2, 1.0 + SEND_INTERVAL_SECONDS]
+    assert [polls.take_send(b"a", time) for time in times] == [True, False, True]
+    polls.on_failure(b"b", b"token", 1.0 + MEMORY_SECONDS)
+    assert not polls.take_send(b"a", 1.0 + MEMORY_SECONDS)
 
 
 def test_the_polls_of_a_crowd_are_spread_over_the_longest_delay():

@@ -116,6 +116,15 @@ async def test_a_dead_group_fails_only_its_own_commands_and_locks_no_key(world):
 
 
 @in_two_groups
+async def test_an_ailing_group_leaves_the_commands_of_the_others_in_one_batch(world):
+    proxy, client = await connect(world)
+    proxy.clerk.ailing_groups = lambda: {2}
+    commits = record_commits(proxy)
+    await client.pipeline([["INCR", "h"], ["GET", "a"]] * 10)
+    assert len(commits) == 1 and await client("GET", "h") == b"10"
+
+
+@in_two_groups
 async def test_a_batch_with_an_unknown_outcome_is_not_repeated(world):
     proxy, client = await connect(world)
     send = proxy.clerk._send

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from shardkv import ANY_VERSION, DeadlineExceeded, OutcomeUnknown, Stale
+from shardkv.client.core.commit.coordinator import Coordinator
 from shardkv.client.mirrors import holds
 from shardkv.client.mirrors.holds import Holds
 from shardkv.client.watches.manager import WatchManager
@@ -225,6 +226,24 @@ async def test_a_mirror_does_not_wait_for_a_part_outside_its_range(world):
     assert await mirror.wait(lambda: LOW in mirror, SOON)
     assert await world.clerk().mirror(LOW, timeout=SOON) == {LOW: b"new"}
     heal(world)
+
+
+@two_groups
+async def test_a_part_waits_for_another_that_is_still_prepared_in_the_same_group(world):
+    await world.split((await world.config()).lookup(LOW).id, b"1")
+    await world.settle()
+    await world.wait_for_levels()
+    clerk, mirror = world.clerk(), await world.clerk().mirror(end=b"9")
+    states, send = record_states(mirror), Coordinator._send_decision
+
+    def send_only_to_low(self, resolution, target, key):
+        if key == LOW:
+            send(self, resolution, target, key)
+
+    with mock.patch.object(Coordinator, "_send_decision", send_only_to_low):
+        assert await clerk.atomic().put(LOW, "new").put(b"1", "new").put(HIGH, "new").commit()
+        await asyncio.sleep(20)
+    assert states == [{}, {LOW: b"new", b"1": b"new"}]
 
 
 @two_groups

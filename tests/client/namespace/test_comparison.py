@@ -9,13 +9,14 @@ from dataclasses import dataclass, field
 from enum import Enum, StrEnum
 from functools import cached_property
 from ipaddress import ip_network
+from itertools import islice
 from random import Random
 from types import SimpleNamespace
 
 import pytest
 from pydantic import BaseModel
 
-from shardkv.client.namespace.comparison import find_difference
+from shardkv.client.namespace.comparison import find_difference, parts_with_fields
 from tests.server.four_shards import against_one_group
 
 
@@ -90,6 +91,12 @@ def cycle(name):
 def test_a_difference_is_found_in_any_part(make, path):
     assert find_difference(make("a"), make("a")) is None
     assert find_difference(make("a"), make("A")) == path
+
+
+def test_each_part_of_a_cyclic_value_is_listed_once():
+    value = {}
+    value["itself"] = value
+    assert len(list(islice(parts_with_fields(value), 3))) == 1
 
 
 def test_equal_data_may_have_another_type_or_filled_caches():

@@ -9,10 +9,11 @@ from functools import partial
 import pytest
 
 from shardkv.client.errors import DeadlineExceeded, PermissionDenied, TransactionConflict, TransactionMisused
-from shardkv.client.txn.read_fences import ReadSet
+from shardkv.client.txn.read_fences import ReadFence, ReadSet
 from shardkv.wire.calls import Code, reject
-from shardkv.wire.kv.read_fences import MAX_READ_BYTES, METHOD
+from shardkv.wire.kv.read_fences import MAX_READ_BYTES, METHOD, Priority
 from tests.client.txn.fencing import (
+    BOTH,
     calls_of,
     deny_writes,
     now,
@@ -65,6 +66,35 @@ async def test_large_values_and_many_keys_are_read_under_the_fence(world):
         assert (await clerk.read_atomic(keys))[HERE] == value
     assert not writing.done() and set(calls) == {METHOD, "kv.read"}
     await writing
+
+
+@with_two_groups
+async def test_large_values_are_read_again_if_a_transaction_comes_between_their_reads(world):
+    clerk, writer, reads = await ready_clerk(world), await ready_clerk(world), []
+    old, new = b"o" * (MAX_READ_BYTES + 1), b"n" * (MAX_READ_BYTES + 1)
+    await writer.atomic().put(HERE, old).put(THERE, old).commit()
+
+    async def read_in_turn(keys, timeout):
+        here = await clerk.get(HERE)
+        if not reads:
+            await writer.atomic().put(HERE, new).put(THERE, new).commit()
+        reads.append({HERE: here, THERE: await clerk.get(THERE)})
+        return reads[-1]
+
+    clerk.multi_get = read_in_turn
+    assert await clerk.read_atomic(KEYS) == {HERE: new, THERE: new}
+    assert reads == [{HERE: old, THERE: new}, {HERE: new, THERE: new}]
+
+
+@with_two_groups
+async def test_a_reader_gives_up_on_fences_after_its_last_attempt(world):
+    clerk = await ready_clerk(world)
+    fence = ReadFence(clerk._core.read_fences, [Priority.NONE] * 2)
+    for number in range(2):
+        assert await fence.open(BOTH, now() + 10)
+        await clerk.put(HERE, str(number))
+        assert not await fence.close(now() + 1)
+    assert not await fence.open(BOTH, now() + 10)
 
 
 @with_two_groups

@@ -208,6 +208,24 @@ async def test_a_write_that_outlasts_its_mirror_returns_its_version(world: World
 
 
 @one_replica
+async def test_a_write_succeeds_if_the_loop_of_its_feed_is_busy_until_after_its_timeout(world: World) -> None:
+    scene = await Scene().open(world)
+    feed = scene.mirror._feed
+    feed.show = lambda write: feed.loop.call_later(2, PairFeed.show, feed, write)
+    assert await scene.mirror.put_if("a/k", "own", 0, timeout=1) == scene.mirror.get_entry("a/k").version
+
+
+@one_replica
+async def test_a_write_returns_if_the_loop_of_its_feed_stops_before_recording_it(world: World) -> None:
+    scene = await Scene().open(world)
+    scene.mirror._feed.show = lambda write: None
+    writing = asyncio.create_task(scene.mirror.put_if("a/k", "own", 0))
+    await asyncio.sleep(SOON)
+    with mock.patch.object(PairFeed, "is_orphaned", True):
+        assert await asyncio.wait_for(writing, 1) == (await scene.other.get_entry("a/k")).version
+
+
+@one_replica
 async def test_the_mirror_of_a_namespace_encodes_and_decodes(world: World) -> None:
     users = world.clerk().namespace("users/", codec=JSON)
     with await users.mirror("a") as mirror:

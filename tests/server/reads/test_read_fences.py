@@ -24,6 +24,7 @@ from tests.client.txn.fencing import (
     with_two_groups,
 )
 from tests.gateway.grpc_world import HERE, THERE
+from tests.helpers.waiting import eventually
 
 NO_HOLD = (Priority.NONE,)
 RANGE = ReadSet([], [(HERE, THERE + b"z")])  # It crosses the boundary between the groups.
@@ -85,6 +86,14 @@ async def test_an_acknowledged_transaction_fails_a_close_until_it_is_resolved(wo
     fence = ReadFence(reader._core.read_fences)
     assert await fence.open(BOTH, now() + 10, action=Action.READ, needs_hold=True)
     assert fence.values == {HERE: b"1", THERE: b"1"} and await fence.close(now() + 1)
+
+
+@with_two_groups
+async def test_a_read_in_one_group_does_not_miss_an_acknowledged_transaction(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    lose_decisions(world, writer)
+    assert await writer.atomic().put(HERE, "1").put(THERE, "1").commit()
+    assert await reader.read_atomic([HERE, OTHER]) == {HERE: b"1", OTHER: None}
 
 
 @with_two_groups
@@ -155,6 +164,39 @@ async def test_a_hold_on_a_range_stops_new_keys_and_range_deletions(world):
 
 
 @with_two_groups
+async def test_a_hold_stops_a_range_deletion_that_begins_before_its_key(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    await writer.put(HERE, "1")
+    fence = await open_fence(reader)
+    deletion = asyncio.create_task(writer.delete_range(OTHER, HERE + b"z"))
+    await asyncio.sleep(0.05)
+    assert await reader.get(HERE) == b"1" and await fence.close(now() + 1, Action.CLOSE_HOLD)
+    await deletion
+
+
+@with_two_groups
+async def test_an_ended_hold_delays_no_write_while_another_stands(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    standing, ended = await open_fence(reader, ReadSet([OTHER])), await open_fence(reader)
+    assert standing.is_held and ended.is_held and await ended.close(now() + 1)
+    assert await timed(writer.put(HERE, "1")) < 0.02
+
+
+@with_two_groups
+async def test_a_leader_forgets_a_held_write_that_does_not_come_back(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    leader = leader_of(world, (await shard_of(world, HERE)).gid)
+    holds = leader.group._writes.fence_holds
+    await open_fence(reader)
+    write = asyncio.create_task(writer.put(HERE, "1"))
+    await eventually(lambda: holds.rejected)
+    world.network.isolate(world.host_of(writer).name, [leader.address])
+    await asyncio.sleep(3 * fence_holds.OPTIONS.memory_seconds)
+    assert not holds.rejected and await reader.get(HERE) is None
+    write.cancel()
+
+
+@with_two_groups
 async def test_a_reader_that_never_closes_delays_writers_briefly_and_other_readers_go_on(world):
     careless, reader, writer = [await ready_clerk(world) for _ in range(3)]
     end, delays = now() + 8, []
@@ -215,6 +257,19 @@ async def test_a_key_that_a_dead_group_keeps_locked_gets_no_hold(world):
     await asyncio.sleep(2)
     assert not await ReadFence(reader._core.read_fences).open(ReadSet([HERE, OTHER]), now() + 10)
     assert (await open_fence(reader, ReadSet([OTHER]))).is_held
+
+
+@with_replicas
+async def test_an_opening_does_not_wait_for_a_write_that_full_disks_keep_from_committing(world):
+    reader, writer = await ready_clerk(world), await ready_clerk(world)
+    gid = (await shard_of(world, HERE)).gid
+    leader = leader_of(world, gid)
+    world.network.isolate(leader.address, [each.address for each in world.of(gid) if each is not leader])
+    write = asyncio.create_task(writer.put(HERE, "1"))
+    await asyncio.sleep(0.02)
+    leader.group._full_quorum.blocks_commits = True
+    assert await timed(open_fence(reader)) < 0.02
+    write.cancel()
 
 
 @with_two_groups
