@@ -98,6 +98,16 @@ async def test_a_reader_gives_up_on_fences_after_its_last_attempt(world):
 
 
 @with_two_groups
+async def test_the_small_values_of_a_transaction_that_only_reads_are_validated_by_one_fence(world):
+    clerk = await ready_clerk(world)
+    calls = calls_of(world, clerk)
+    async with clerk.transaction() as tx:
+        await tx.get_many(KEYS)
+        calls.clear()
+    assert calls == [METHOD] * 4
+
+
+@with_two_groups
 async def test_concurrent_readers_share_a_fence_but_not_a_denial(world):
     clerk = await ready_clerk(world)
     calls, pairs = calls_of(world, clerk), [[HERE + b"%d" % number, THERE] for number in range(30)]
