@@ -17,6 +17,7 @@ from shardkv.client.core.operations import OperationFactory
 from shardkv.client.core.pipelining import execute_batch
 from shardkv.client.core.requests import Request, Write
 from shardkv.client.core.runtime.waiting import LoopCall
+from shardkv.client.core.transport.router import Router
 from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.snapshots.handle import SnapshotHandle
 
@@ -32,6 +33,11 @@ def start_batch(clerk: ShardClerk, writes: Sequence[Write]) -> StartedBatch:
     """
     clerk._check_caller()
     return LoopCall(clerk._loop, partial(execute_batch, clerk._core, writes, clerk.timeout)).start()
+
+
+def router_of(clerk: AsyncShardClerk | ShardClerk) -> Router:
+    """The clerk's router, whose `peek` any thread may call. An async clerk has one for each event loop."""
+    return clerk._core.dispatcher.router
 
 
 class ClerkInternals:

@@ -15,7 +15,7 @@ import asyncio
 import sys
 import time
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count, islice
@@ -23,7 +23,7 @@ from operator import length_hint
 from random import Random
 from typing import Any
 
-from shardkv.benchmark.results import INTERVAL_SECONDS, Interval
+from shardkv.benchmark.results import INTERVAL_SECONDS, Histogram, Interval
 from shardkv.benchmark.threads import CallerThreads
 from shardkv.benchmark.work import Work, total_work, work_functions
 from shardkv.benchmark.workload import (
@@ -55,8 +55,10 @@ from shardkv.client._sync.transactions import Transaction
 from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import reason_of
 from shardkv.client.txn.atomic import AtomicBuilderT
+from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
 
 Emit = Callable[[int, Interval], None]
+Locate = Callable[[bytes], tuple[ShardId, Gid] | None]  # See `Router.peek`.
 
 FIRST_CALLERS = 64  # An open loop begins with this many callers.
 ADDED_CALLERS = 2  # Each caller that finds no other one free adds this many, so their number can double.
@@ -80,12 +82,15 @@ class LoadPlan:
 class Recorder:
     """Collects the measurements of one worker, and reports them interval by interval."""
 
-    def __init__(self, replies_by_group: Callable[[], dict[int, int]], emit: Emit) -> None:
+    def __init__(
+        self, replies_by_group: Callable[[], dict[int, int]], emit: Emit, locate: Locate = lambda key: None
+    ) -> None:
         self._replies_by_group, self._emit = replies_by_group, emit
+        self.locate = locate  # Right after an operation, the clerk routes its key to the group that served it.
         self._replies_before: Counter[int] = Counter()
         self._current = Interval()
-        # Callers append each latency to the list for its kind of operation.
-        self.latencies: list[list[float]] = [[] for _ in KINDS]
+        # Callers append each latency to the list for its kind of operation and its group.
+        self.latencies = [defaultdict[Gid, list[float]](list) for _ in KINDS]
         self.work: list[Work] = []  # Callers append the work of each operation.
         self.measured_from = 0.0
         self._index = 0  # That of the current interval.
@@ -135,8 +140,12 @@ class Recorder:
         replies = Counter(self._replies_by_group()) - self._replies_before
         interval.by_group = Counter({gid: round(number * share) for gid, number in replies.items()})
         self._replies_before += interval.by_group
-        for histogram, values in zip(interval.by_kind, self.latencies, strict=True):
-            histogram.add_all(_take(values, share))
+        for of_kind, by_group in zip(interval.by_kind, self.latencies, strict=True):
+            for gid, values in by_group.copy().items():  # Another thread may add a group meanwhile.
+                histogram = Histogram()
+                histogram.add_all(_take(values, share))
+                of_kind.merge(histogram)
+                interval.group_latencies[gid].merge(histogram)
         interval.work = total_work(_take(self.work, share))
         self._emit(self._index, interval)
         self._index += 1
@@ -170,7 +179,7 @@ class Schedule:
         """
         now = self._clock()
         due = now if self._rate is None else self._began + next(self._sequence) / self._rate
-        if max(now, due) >= self._until:
+        if now >= self._until or due >= self._until:
             return None
         if due >= self.measured_from and next(self._remaining, None) is None:
             return None
@@ -204,7 +213,7 @@ async def drive(
     schedule = Schedule(plan, clock(), clock)
     recorder.measured_from, recorder.backlog = schedule.measured_from, schedule.backlog
     operations = _async_operations(clerk, source, plan.consistency)
-    work, work_of = recorder.work, work_functions(source.value_bytes)
+    locate, work, work_of = recorder.locate, recorder.work, work_functions(source.value_bytes)
 
     async def call() -> None:  # Hot path: runs per operation.
         latencies, draw_key, draw_kind = recorder.latencies, source.draw_key, source.draw_kind
@@ -225,7 +234,8 @@ async def drive(
                 recorder.record_error(error)
                 continue
             if due >= measured_from:
-                latencies[kind].append(clock() - due)
+                place = locate(key)
+                latencies[kind][place[1] if place else NO_GROUP].append(clock() - due)
                 work.append(work_of[kind](key, result))
             if kind == INSERT:
                 source.record_insert(key)
@@ -347,7 +357,7 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
     schedule = Schedule(plan, clock(), clock)
     recorder.measured_from, recorder.backlog = schedule.measured_from, schedule.backlog
     operations = _blocking_operations(clerk, source, plan.consistency)
-    work, work_of = recorder.work, work_functions(source.value_bytes)
+    locate, work, work_of = recorder.locate, recorder.work, work_functions(source.value_bytes)
 
     def call_once() -> bool:  # Hot path: runs per operation.
         """Run the next operation when it is due. Returns False if the plan has ended."""
@@ -368,7 +378,8 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
             recorder.record_error(error)
             return True
         if due >= schedule.measured_from:
-            recorder.latencies[kind].append(clock() - due)
+            place = locate(key)
+            recorder.latencies[kind][place[1] if place else NO_GROUP].append(clock() - due)
             work.append(work_of[kind](key, result))
         if kind == INSERT:
             source.record_insert(key)

@@ -7,6 +7,7 @@ has exactly a form that `workload.py` generates.
 from __future__ import annotations
 
 import re
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -30,6 +31,14 @@ class Cleanup:
     first_ambiguous: bytes = b""
 
 
+def random_run_name() -> str:
+    return f"bench-{secrets.token_hex(3)}"
+
+
+def is_random_run_name(name: str) -> bool:
+    return re.fullmatch(r"bench-[0-9a-f]{6}", name) is not None
+
+
 def key_pattern(name: str) -> re.Pattern[bytes]:
     """Matches the keys of a run after their prefix. It does not check the hash of a spread key."""
     shapes = b"|".join(SHAPE_PATTERNS.values())
@@ -46,8 +55,10 @@ async def remove_leftovers(
 
     With the name "orders", a few rows of an application's table "eu/orders/000000000001"… have the right hash
     for a spread key. The other rows reveal the table, and then no spread key in "eu/orders/" is deleted.
+    No table has the random name of a run, whose keys follow the shard map instead of a hash.
     """
     pattern, marker = key_pattern(name), b"/%s/" % name.encode()
+    may_be_table = not is_random_run_name(name)
     cleanup = Cleanup()
     found: list[bytes] = []
     # The table, such as "eu/orders/", that the scan is in. Its rows wait here until all have been seen.
@@ -67,7 +78,7 @@ async def remove_leftovers(
 
     async for key in clerk.scan(prefix=prefix, keys_only=True):
         tail = key.removeprefix(prefix)
-        is_row = tail.startswith(marker, 2) and tail[2 + len(marker) :][:1].isdigit()
+        is_row = may_be_table and tail.startswith(marker, 2) and tail[2 + len(marker) :][:1].isdigit()
         if is_row and tail[:2] != table:
             leave_table()
             table, rows, is_foreign = tail[:2], [], False

@@ -6,7 +6,7 @@ This module does no I/O.
 from __future__ import annotations
 
 from array import array
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from struct import Struct
@@ -25,6 +25,14 @@ class SeenConfig(NamedTuple):
 
     seen_at: float
     num: int
+
+
+class MapEvent(NamedTuple):
+    """A change of the shard map or the end of a move, and the Unix time at which the command learned of it."""
+
+    seen_at: float
+    text: str
+    is_end_of_move: bool = False
 
 
 def config_at(configs: Sequence[SeenConfig], moment: float) -> int | None:
@@ -48,6 +56,8 @@ class Interval:
     # The change in the number of operations that are due but have not begun. It may be negative.
     backlog_growth: int = 0
     cpu_seconds: float = 0.0  # The CPU time of the load generator.
+    # The latencies of `by_kind` again, by the group that served each operation's first key.
+    group_latencies: defaultdict[int, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
 
     @property
     def operations(self) -> int:
@@ -57,6 +67,8 @@ class Interval:
         for own, added in zip(self.by_kind, other.by_kind, strict=True):
             own.merge(added)
         self.by_group.update(other.by_group)
+        for gid, added in other.group_latencies.items():
+            self.group_latencies[gid].merge(added)
         self.work = total_work((self.work, other.work))
         self.errors += other.errors
         self.end_seconds = max(self.end_seconds, other.end_seconds)
@@ -74,6 +86,13 @@ class Interval:
             combined.merge(histogram)
         return combined
 
+    def operations_of(self, gid: int) -> float:
+        """The group's part of the operations, by its share of the replies. An operation may need several."""
+        return self.operations * self.by_group[gid] / (self.by_group.total() or 1)
+
+    def latencies_of(self, gid: int) -> Histogram:
+        return self.group_latencies.get(gid) or Histogram()
+
     def encode(self) -> dict[str, Any]:
         return {
             "by_kind": [histogram.encode() for histogram in self.by_kind],
@@ -86,10 +105,12 @@ class Interval:
             "ended_at": self.ended_at,
             "backlog_growth": self.backlog_growth,
             "cpu_seconds": self.cpu_seconds,
+            "group_latencies": {gid: each.encode() for gid, each in self.group_latencies.items()},
         }
 
     @classmethod
     def decode(cls, data: dict[str, Any]) -> Interval:
+        group_latencies = {gid: Histogram.decode(each) for gid, each in data["group_latencies"].items()}
         return cls(
             [Histogram.decode(encoded) for encoded in data["by_kind"]],
             Counter(data["by_group"]),
@@ -101,6 +122,7 @@ class Interval:
             ended_at=data["ended_at"],
             backlog_growth=data["backlog_growth"],
             cpu_seconds=data["cpu_seconds"],
+            group_latencies=defaultdict(Histogram, group_latencies),
         )
 
 
@@ -116,6 +138,7 @@ class RunResults:
     groups: set[int] = field(default_factory=set)  # These groups are reported even if they got no operation.
     configs: list[SeenConfig] = field(default_factory=list)  # In the order in which they were seen.
     cpu_seconds: dict[int, float] = field(default_factory=dict)  # The CPU time of each worker.
+    events: list[MapEvent] = field(default_factory=list)
 
     @property
     def started_at(self) -> float:
@@ -145,6 +168,12 @@ class RunResults:
                 found.append((start, length, interval))
         return found
 
+    def measured_events(self) -> list[tuple[float, MapEvent]]:
+        """The events during the measurement, each with the seconds since its start."""
+        started_at = self.started_at
+        timed = [(event.seen_at - started_at, event) for event in sorted(self.events)]
+        return [(seconds, event) for seconds, event in timed if 0 < seconds <= self.seconds]
+
     def total(self) -> Interval:
         combined = Interval()
         for interval in self.intervals.values():
@@ -154,14 +183,15 @@ class RunResults:
     def group_shares(self) -> dict[int, float]:
         """Return each group's share of all replies. An operation, such as a scan, may need several."""
         replies = Counter(dict.fromkeys(self.groups, 0))
-        replies.update(self.total().by_group)
+        for interval in self.intervals.values():
+            replies.update(interval.by_group)
         combined = replies.total() or 1
         return {gid: count / combined for gid, count in sorted(replies.items())}
 
     def as_json(self) -> dict[str, object]:
         total = self.total()
         rate = 1 / self.seconds if self.seconds else 0.0
-        started_at = self.started_at
+        started_at, gids = self.started_at, list(self.group_shares())
         return {
             "ops_per_s": round(total.operations * rate, 1),
             "ops": total.operations,
@@ -175,10 +205,7 @@ class RunResults:
             **_latencies(total.all()),
             "seconds": round(self.seconds, 3),
             "interrupted": self.interrupted,
-            "by_group": {
-                str(gid): {"ops_per_s": round(total.operations * share * rate, 1)}
-                for gid, share in self.group_shares().items()
-            },
+            "by_group": _group_figures(total, gids, rate),
             "by_kind": {
                 name: {"ops_per_s": round(histogram.count * rate, 1), **_latencies(histogram)}
                 for name, histogram in zip(KINDS, total.by_kind, strict=True)
@@ -192,10 +219,26 @@ class RunResults:
                     "ops_per_s": round(interval.operations / length, 1),
                     "errors": interval.errors,
                     **_latencies(interval.all()),
+                    "by_group": _group_figures(interval, gids, 1 / length),
                 }
                 for start, length, interval in self.timeline()
             ],
+            "map_events": [
+                {"seconds": round(seconds, 3), "text": event.text, "is_end_of_move": event.is_end_of_move}
+                for seconds, event in self.measured_events()
+            ],
         }
+
+
+def _group_figures(interval: Interval, gids: Sequence[int], rate: float) -> dict[str, dict[str, float]]:
+    """`rate` is the reciprocal of the interval's length in seconds."""
+    return {
+        str(gid): {
+            "ops_per_s": round(interval.operations_of(gid) * rate, 1),
+            **_latencies(interval.latencies_of(gid)),
+        }
+        for gid in gids
+    }
 
 
 def _latencies(histogram: Histogram) -> dict[str, float]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -35,7 +36,9 @@ class Work(NamedTuple):
 
 
 def total_work(parts: Iterable[Work]) -> Work:
-    return Work(*map(sum, zip(*parts, strict=True)))
+    """Most operations do the same work, so counting equal parts is faster than adding each one."""
+    products = ([amount * count for amount in part] for part, count in Counter(parts).items())
+    return Work(*map(sum, zip(*products, strict=True)))
 
 
 def work_functions(value_bytes: int) -> list[Callable[[bytes, Any], Work]]:

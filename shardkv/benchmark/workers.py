@@ -38,6 +38,7 @@ from shardkv.benchmark.workload import PHASE_OFFSETS, OperationGenerator, Worklo
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, ShardClerk, ShardKVError, Unavailable
 from shardkv.client.core.transport import slow_calls
 from shardkv.client.errors import reason_of, with_reason
+from shardkv.client.internal import router_of
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.tls import Tls
 
@@ -279,9 +280,7 @@ def _with_tasks(job: Job, number: int, pipe: Connection[Any, Any]) -> float:
             source = _source(job, number)
             await _prepare(clerk, source, job, number, pipe)
             _wait_at_barrier(pipe)
-            return await driver.drive(
-                clerk, source, job.plan_for(number), _recorder(clerk.answered_by_group, source, pipe)
-            )
+            return await driver.drive(clerk, source, job.plan_for(number), _recorder(clerk, source, pipe))
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(work())
@@ -298,19 +297,17 @@ def _with_threads(job: Job, number: int, pipe: Connection[Any, Any]) -> float:
     with ShardClerk(job.controllers, timeout=job.timeout, tls=job.tls, login=job.login) as clerk:
         clerk.get(job.workload.prefix + b"\x00")
         _wait_at_barrier(pipe)
-        return driver.drive_threads(
-            clerk, source, job.plan_for(number), _recorder(clerk.answered_by_group, source, pipe)
-        )
+        return driver.drive_threads(clerk, source, job.plan_for(number), _recorder(clerk, source, pipe))
 
 
 def _recorder(
-    replies_by_group: Callable[[], dict[int, int]], source: OperationGenerator, pipe: Connection[Any, Any]
+    clerk: AsyncShardClerk | ShardClerk, source: OperationGenerator, pipe: Connection[Any, Any]
 ) -> Recorder:
     def emit(index: int, interval: Interval) -> None:
         pipe.send(("inserted", source.insert_span))
         pipe.send(("interval", index, interval.encode()))
 
-    return Recorder(replies_by_group, emit)
+    return Recorder(clerk.answered_by_group, emit, router_of(clerk).peek)
 
 
 # ---- Overload tests

@@ -9,12 +9,14 @@ from __future__ import annotations
 import math
 import re
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import accumulate
 from random import Random
 
+from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.kv.frames import after_prefix
 
 # ---- Keys
@@ -25,7 +27,8 @@ from shardkv.wire.kv.frames import after_prefix
 #     spread        XY/NAME/000000000017     XY is a hash of the number.
 #     other shapes  17/NAME/shardkv-bench    The beginning decides the order and the shard.
 #
-# The run's prefix, if it has one, precedes either form.
+# The run's prefix, if it has one, precedes either form. A run that does not keep its keys chooses XY by the
+# shard map instead (`Workload.spread_over`). A kept series cannot, because later runs must find its keys.
 
 
 # The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio.
@@ -166,6 +169,7 @@ WORKLOADS: dict[str, tuple[tuple[float, ...], str]] = {
 DISTRIBUTIONS = ("uniform", "zipfian", "latest")
 # The exponent of the Zipfian distribution, as in YCSB.
 ZIPF_EXPONENT = 0.99
+TABULATED_RANKS = 10_000  # Beyond these ranks, an integral gives each probability to nine digits.
 SCAN_LENGTH = 100  # A scan reads up to this many pairs, as in YCSB.
 RANGE_CHARACTERS = 5  # The keys of a small range differ in this many characters at the end of their shape.
 # Values are slices of this many random bytes.
@@ -178,6 +182,7 @@ MIDDLE = b"O"  # The middle of the printable characters, and so of the spread ke
 FAR_DRAWS = 50
 # Up to this many keys are created in advance, because creating one costs a tenth of a put.
 MAX_PRECOMPUTED_KEYS = 200_000
+MAX_LATEST_KEYS = 100_000  # "latest" remembers this many inserts. The next ranks are those of preloaded keys.
 MAX_SAMPLED_KEYS = 10_000  # So many keys show which groups a workload reaches.
 MAX_INSERT_OFFSET = 9 * 10**11  # The number in a spread key has twelve digits.
 # The `insert_offset` of each phase of an overload test, if the cleanup must find the keys by counting.
@@ -233,6 +238,21 @@ class Workload:
     is_kept: bool = False  # The user has chosen the name, so an application may use the same prefixes.
     prefix: bytes = b""  # All keys and all reads are below this prefix.
     insert_offset: int = 0  # Inserts skip this many numbers after those of the `keys`.
+    # After `spread_over`, the keys take turns in having these beginnings, each of which belongs to this group.
+    placement: tuple[tuple[bytes, Gid], ...] = field(default=(), repr=False)
+
+    def spread_over(self, config: Config) -> Workload:
+        """Give each group the same number of keys, except for groups whose shards no spread key can reach."""
+        if self.is_kept or self.shape != SPREAD:
+            return self
+        beginnings = [self.prefix + spread_prefix(pair, self.name) for pair in range(PREFIX_COUNT)]
+        Random(0).shuffle(beginnings)  # Keys in order would look like sequential inserts to the balancer.
+        by_group = defaultdict[Gid, list[bytes]](list)
+        for beginning in beginnings:
+            by_group[config.lookup(beginning).gid].append(beginning)
+        turns = range(PREFIX_COUNT // len(by_group))
+        placement = [(own[turn % len(own)], gid) for turn in turns for gid, own in by_group.items()]
+        return replace(self, placement=tuple(placement))
 
     def for_new_run(self, rng: Random) -> Workload:
         """Let a run insert other keys than any earlier or parallel one, with high probability.
@@ -253,6 +273,9 @@ class Workload:
     def key_function(self) -> Callable[[int], bytes]:
         """The function from a number to a key."""
         prefix, name, suffix, shaped = self.prefix, self.name, self.suffix, SHAPES[self.shape]
+        if self.placement:
+            beginnings = [beginning for beginning, _ in self.placement]
+            return lambda number: b"%s%012d" % (beginnings[number % len(beginnings)], number)
         if self.shape == SPREAD:
             return lambda number: prefix + bench_key(number, name)
         return lambda number: prefix + shaped(number) + suffix
@@ -267,14 +290,14 @@ class Workload:
                 yield from compared_keys(key) + written_keys(key)
 
     def sample_keys(self) -> list[bytes]:
-        """All keys if there are few, and otherwise an evenly spaced sample of them."""
-        step = math.ceil(self.keys / MAX_SAMPLED_KEYS)
-        return list(map(self.key_function(), range(0, self.keys, step)))
+        """All keys if there are few, and otherwise a sample that reaches the same shards."""
+        step = 1 if self.placement else math.ceil(self.keys / MAX_SAMPLED_KEYS)  # A step could skip a group.
+        return list(map(self.key_function(), range(0, self.keys, step)[:MAX_SAMPLED_KEYS]))
 
     def prefixes(self) -> list[bytes]:
         """The prefixes of this workload's spread keys."""
         if self.keys < PREFIX_COUNT and not self.mix[INSERT]:  # The number of inserted keys is unknown.
-            return sorted({self.prefix + bench_key(number, self.name)[:-12] for number in range(self.keys)})
+            return sorted({key[:-12] for key in self.sample_keys()})
         return [self.prefix + spread_prefix(pair, self.name) for pair in range(PREFIX_COUNT)]
 
     @property
@@ -296,6 +319,29 @@ class Workload:
         return self.mix[TRANSACT] + self.mix[TRANSACT_ACROSS] > 0
 
 
+def zipfian_ranks(count: int, random: Callable[[], float]) -> Callable[[], int]:
+    """A function that draws ranks below `count` by Zipf's law, in constant memory.
+
+    The first ranks come from a table. Each later one has the area below the curve from half a rank before it to
+    half a rank after it, so inverting the curve's integral finds it.
+    """
+    tabulated = min(count, TABULATED_RANKS)
+    table = list(accumulate(1 / math.pow(rank, ZIPF_EXPONENT) for rank in range(1, tabulated + 1)))
+    power = 1 - ZIPF_EXPONENT
+    tail_start = math.pow(tabulated + 0.5, power)
+    head_weight = table[-1]
+    total_weight = head_weight + (math.pow(count + 0.5, power) - tail_start) / power
+
+    def draw() -> int:  # Hot path: runs per operation.
+        weight = random() * total_weight
+        if weight <= head_weight:
+            return bisect_left(table, weight)
+        rank = int(math.pow(tail_start + (weight - head_weight) * power, 1 / power) - 0.5)
+        return rank if rank < count else count - 1  # Rounding may exceed the last rank.
+
+    return draw
+
+
 class OperationGenerator:
     """Draws operations and their keys for one of `workers` workers."""
 
@@ -312,22 +358,21 @@ class OperationGenerator:
         self._owns_prefixes = workload.shape == SPREAD and not workload.is_kept
         self._stem_end = -len(workload.suffix) - RANGE_CHARACTERS
         self._prefix, self._middle = workload.prefix, workload.prefix + MIDDLE
+        is_placed_on_several = len({gid for _, gid in workload.placement}) > 1
+        self._groups = dict(workload.placement) if is_placed_on_several else {}
         # The bounds of all scans. An empty one is open.
         self.scan_start, self.scan_end = workload.prefix, after_prefix(workload.prefix)
         self.compares = workload.compares
         few = workload.keys <= MAX_PRECOMPUTED_KEYS
         self._key_of = workload.key_function()
-        self._precomputed = [self._key_of(number) for number in range(workload.keys)] if few else None
+        # This returns one of the workload's `keys` by its number.
+        self._key = list(map(self._key_of, range(workload.keys))).__getitem__ if few else self._key_of
         self._pool = rng.randbytes(POOL_BYTES + workload.value_bytes)
         self._large: list[bytes] = []  # The values that were created in advance, if they are large.
         if workload.value_bytes >= LARGE_BYTES:
             several = max(1, min(LARGE_VALUES, LARGE_POOL_BYTES // workload.value_bytes))
             self._large = [rng.randbytes(workload.value_bytes) for _ in range(several)]
-        self._zipf: list[float] = []
-        if workload.distribution != "uniform":
-            self._zipf = list(
-                accumulate(1 / math.pow(rank, ZIPF_EXPONENT) for rank in range(1, workload.keys + 1))
-            )
+        self._rank = zipfian_ranks(workload.keys, rng.random)
         self.draw_key: Callable[[], bytes] = {
             "uniform": self._uniform,
             "zipfian": self._zipfian,
@@ -353,8 +398,9 @@ class OperationGenerator:
         """Let "latest" draw this new key. As in YCSB, it does not draw one whose insert is still under way."""
         if self._draws_latest:
             self._acknowledged.append(key)
-            if len(self._acknowledged) > 2 * self._keys:
-                del self._acknowledged[: -self._keys]  # No rank reaches these.
+            remembered = min(self._keys, MAX_LATEST_KEYS)
+            if len(self._acknowledged) > 2 * remembered:
+                del self._acknowledged[:-remembered]
 
     def value(self) -> bytes:  # Hot path: runs per operation.
         """Random bytes, which cannot be compressed."""
@@ -368,15 +414,16 @@ class OperationGenerator:
         return (key * (self.value_bytes // len(key) + 1))[: self.value_bytes]
 
     def far_from(self, key: bytes) -> bytes:
-        """A key from the other half of the key space.
-
-        With two groups and spread keys, it belongs to the other group.
-        """
+        """A key of another group if the keys were placed by the map, or else from the other half of them."""
+        side = self._side_of(key)
         for _ in range(FAR_DRAWS):
             other = self.draw_key()
-            if (other < self._middle) != (key < self._middle):
+            if self._side_of(other) != side:
                 break
         return other
+
+    def _side_of(self, key: bytes) -> int:
+        return self._groups[key[:-12]] if self._groups else key < self._middle
 
     def small_range_around(self, key: bytes) -> tuple[bytes, bytes]:
         """A small range around a key: the keys with the same first characters."""
@@ -394,14 +441,8 @@ class OperationGenerator:
     def scan_length(self) -> int:
         return self._rng.randint(1, SCAN_LENGTH)
 
-    def _key(self, number: int) -> bytes:  # Hot path: runs per operation.
-        return self._precomputed[number] if self._precomputed is not None else self._key_of(number)
-
     def _uniform(self) -> bytes:  # Hot path: runs per operation.
         return self._key(int(self._rng.random() * self._keys))
-
-    def _rank(self) -> int:
-        return bisect_left(self._zipf, self._rng.random() * self._zipf[-1])
 
     def _zipfian(self) -> bytes:
         return self._key(self._rank() * 0x9E3779B1 % self._keys)

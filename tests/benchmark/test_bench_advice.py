@@ -18,7 +18,7 @@ def fail_before_the_load(error: ShardKVError, pipe) -> None:
 
 
 def fail_during_the_load(error: ShardKVError, pipe) -> float:
-    recorder = workers._recorder(dict, mock.Mock(insert_span=0), pipe)
+    recorder = workers._recorder(mock.Mock(answered_by_group=dict), mock.Mock(insert_span=0), pipe)
     recorder.record_error(error)
     recorder.record_error(DeadlineExceeded("a later error"))
     recorder.finish(0.1)

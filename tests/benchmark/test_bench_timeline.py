@@ -12,7 +12,7 @@ import pytest
 from shardkv.benchmark import workers
 from shardkv.benchmark.driver import FIRST_CALLERS, LoadPlan, Recorder, Schedule, clear, drive, drive_threads
 from shardkv.benchmark.plot import draw
-from shardkv.benchmark.results import Interval, RunResults, SeenConfig
+from shardkv.benchmark.results import Interval, MapEvent, RunResults, SeenConfig
 from shardkv.benchmark.workload import WORKLOADS, OperationGenerator, Workload, parse_mix
 from shardkv.cli.measure.bench_view import IntervalLines
 
@@ -24,6 +24,8 @@ def interval_of(end_seconds, by_group, errors=0):
     interval = Interval(errors=errors, end_seconds=end_seconds, ended_at=NOON + end_seconds)
     interval.by_group.update(by_group)
     interval.by_kind[0].add_all([0.25] * sum(by_group.values()))
+    for gid, count in by_group.items():
+        interval.group_latencies[gid].add_all([0.25] * count)
     return interval
 
 
@@ -97,7 +99,7 @@ def test_a_steady_load_has_even_intervals_however_late_the_worker_reports(times,
     recorder = Recorder(lambda: replies, intervals.__setitem__)
     for now in *times, 2.25:
         monkeypatch.setattr("time.time", lambda now=now: NOON + now)
-        recorder.latencies[0] += [0.001] * (round(1000 * now) - replies[1])
+        recorder.latencies[0][1] += [0.001] * (round(1000 * now) - replies[1])
         replies[1] = round(1000 * now)
         recorder.finish(now) if now == 2.25 else recorder.flush_ended(now)
     assert list(intervals) == [0, 1, 2, 3, 4]
@@ -109,7 +111,7 @@ def test_a_steady_load_has_even_intervals_however_late_the_worker_reports(times,
 def test_a_punctual_report_leaves_no_operation_to_an_outage():
     intervals = {}
     recorder = Recorder(dict, intervals.__setitem__)
-    recorder.latencies[0] += [0.001] * 1000
+    recorder.latencies[0][1] += [0.001] * 1000
     recorder.flush_ended(0.505)
     assert intervals[0].operations == 1000
 
@@ -122,8 +124,8 @@ def test_each_phase_of_an_overload_test_inserts_new_keys_and_the_cleanup_finds_t
         source = OperationGenerator(job.workload, 0, 1, Random(1))
         keys = [source.new_key() for _ in range(2700)]
         stored.extend(keys[:100] + keys[2600:])  # The cluster has rejected the others.
-        recorder = workers._recorder(dict, source, pipe)
-        recorder.latencies[0] += [0.001] * len(stored)  # The throughput keeps growing.
+        recorder = workers._recorder(mock.Mock(answered_by_group=dict), source, pipe)
+        recorder.latencies[0][1] += [0.001] * len(stored)  # The throughput keeps growing.
         pipe.send(("done", recorder.finish(0.1)))
         return mock.Mock()
 
@@ -177,10 +179,29 @@ def test_the_json_timeline_has_the_clock_time_and_the_configuration():
 
 
 @pytest.mark.processes  # matplotlib runs a program to find its fonts.
-def test_the_plot_marks_each_change_of_the_map_during_the_run():
-    results = results_of(*(interval_of(end, {1: 1}) for end in (0.5, 1.0, 1.5, 2.0)))
-    results.configs = [*CONFIGS, SeenConfig(NOON + 1.21, 4), SeenConfig(NOON + 1.8, 5), SeenConfig(NOON + 9, 6)]
-    above, below = draw(results, "A title").axes
-    assert [text.get_text() for text in above.texts] == ["configurations 3 to 4", "configuration 5"]
-    marks = [line.get_xdata()[0] for line in below.lines if line.get_linestyle() == "--"]
-    assert marks == pytest.approx([1.2, 1.21, 1.8])
+def test_the_plot_names_each_change_and_each_end_of_a_move_during_the_run():
+    results = results_of(*(interval_of(end, {1: 1, 2: 3}) for end in (0.5, 1.0, 1.5, 2.0)))
+    results.events = [
+        MapEvent(NOON - 1, "too early"),
+        MapEvent(NOON + 1.2, "a split at '$^$'"),
+        MapEvent(NOON + 1.8, "the move ends", is_end_of_move=True),
+        MapEvent(NOON + 1.21, "a move"),
+        MapEvent(NOON + 9, "too late"),
+    ]
+    figure = draw(results, "A title")
+    figure.draw_without_rendering()
+    above, below, by_group = figure.axes
+    assert [text.get_text() for text in above.texts] == ["(1-2)", "(3)"]
+    assert figure.get_supxlabel().splitlines() == [
+        "(1) At 1.2 s, a split at '$^$'",
+        "(2) At 1.2 s, a move",
+        "(3) At 1.8 s, the move ends",
+    ]
+    marks = [(round(line.get_xdata()[0], 2), line.get_linestyle()) for line in below.lines[3:]]
+    assert marks == [(1.2, "--"), (1.21, "--"), (1.8, ":")]
+    rates = {line.get_label(): line.get_ydata()[0] for line in above.lines[:3]}
+    assert rates == {"all groups": 8, "group 1": 2, "group 2": 6}
+    assert [(line.get_label(), line.get_ydata()[0]) for line in by_group.lines[:2]] == [
+        ("group 1", 250),
+        ("group 2", 250),
+    ]

@@ -72,7 +72,7 @@ def test_the_tour_runs_as_printed(tmp_path: Path) -> None:
     assert re.search(rf"^3 +{start} +- +3 *$", output("admin query"), re.MULTILINE)
     assert "where shard 4 begins" in output("admin split")
     assert "from group 1 to group 3" in output("admin move")
-    assert re.findall(r"^(\d) +[1-9][\d,]* *$", output("bench"), re.MULTILINE) == ["1", "2", "3"]
+    assert re.findall(r"^(\d) +[1-9][\d,]* +\d+\.\d\d ", output("bench"), re.MULTILINE) == ["1", "2", "3"]
     assert f"(keys from '{start}') moves from group 3" in output("admin leave")
     assert "group 3 has left and is no longer needed" in output("admin leave")
     assert re.search(r"moves from group [12] to group 3", output("admin join"))

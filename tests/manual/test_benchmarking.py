@@ -26,7 +26,7 @@ INSTEAD_OF_SLEEP = {
 
 def loaded_groups(output: str) -> list[str]:
     """The groups whose row shows any operations."""
-    return re.findall(r"^(\d) +[1-9][\d,]* *$", output, re.MULTILINE)
+    return re.findall(r"^(\d) +[1-9][\d,]* +\d+\.\d\d ", output, re.MULTILINE)
 
 
 def run_recipe(shell: Shell, block: Block) -> None:
@@ -53,9 +53,13 @@ def test_the_page_loads_two_groups_then_one_and_shows_a_move(tmp_path: Path) -> 
                 continue
             for command, shown in block.commands():
                 options = "".join(text for start, text in SMALLER.items() if command.startswith(start))
+                if "--compare" in command:
+                    comparison = shell.type(command, shown)
+                    continue
                 shell.type(command.rstrip() + options, shown)
-                if command.startswith("shardkv bench "):
+                if command.startswith("shardkv bench ") and "-o json" not in command:
                     groups_by_run.append(loaded_groups((tmp_path / "output").read_text()))
                     shell.type('[ -z "$(shardkv scan)" ]')  # The run has deleted its keys.
-    assert groups_by_run == [["1", "2"], ["1"], ["1", "2"]]
+    assert groups_by_run == [["1", "2"], ["1", "2"]]
+    assert re.search(r"^group 2 ops/s +0 +[1-9]", comparison, re.MULTILINE) and "differ" not in comparison
     assert (tmp_path / "work/lines.txt").exists(), "the recipe has run"

@@ -217,7 +217,7 @@ def test_the_warm_up_is_not_measured_and_every_interval_is_reported_once() -> No
     recorder.end_warm_up()
     answered[1] += 3
     answered[2] += 1
-    recorder.latencies[READ] += [0.001, 0.002, 0.003, 0.004]
+    recorder.latencies[READ][1] += [0.001, 0.002, 0.003, 0.004]
     recorder.finish(INTERVAL_SECONDS)
     assert [index for index, _ in intervals] == [0, 1]
     figures = RunResults(seconds=INTERVAL_SECONDS)
@@ -248,6 +248,8 @@ def test_processes_share_a_load_and_it_is_drawn(live: LiveCluster, tmp_path: Pat
     assert sum(part["ops_per_s"] for part in figures["by_group"].values()) == pytest.approx(
         figures["ops_per_s"], rel=0.01
     )
+    for group in figures["by_group"].values():
+        assert 0 < group["p50_ms"] <= group["max_ms"] <= figures["max_ms"]
     assert ElementTree.parse(chart).getroot().tag.endswith("svg")
 
 
@@ -345,6 +347,7 @@ def test_threads_of_the_blocking_clerk_are_callers_too(live: LiveCluster) -> Non
     )
     assert figures["ops"] == 800 and figures["errors"] == 0
     assert set(figures["by_kind"]) == {"read", "insert"}
+    assert all(group["max_ms"] > 0 for group in figures["by_group"].values())
 
 
 @pytest.mark.processes

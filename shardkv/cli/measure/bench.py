@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -19,10 +18,10 @@ from shardkv.admin.errors import Failed, convert_errors
 from shardkv.admin.session import Session
 from shardkv.admin.shard_map.bench_boundaries import remove_boundaries
 from shardkv.benchmark.driver import LoadPlan
-from shardkv.benchmark.idle_groups import explain_idle_groups
-from shardkv.benchmark.leftovers import Cleanup, remove_leftovers
+from shardkv.benchmark.idle_groups import explain_idle_groups, explain_uneven_load
+from shardkv.benchmark.leftovers import Cleanup, random_run_name, remove_leftovers
 from shardkv.benchmark.plot import load_matplotlib, plot
-from shardkv.benchmark.results import INTERVAL_SECONDS, RunResults, SeenConfig
+from shardkv.benchmark.results import INTERVAL_SECONDS, Histogram, MapEvent, RunResults, SeenConfig
 from shardkv.benchmark.work import explain_work
 from shardkv.benchmark.workers import (
     MAX_CALLERS,
@@ -47,6 +46,7 @@ from shardkv.benchmark.workload import (
     mix_of_reads,
     parse_mix,
 )
+from shardkv.cli.measure.bench_compare import compare_runs
 from shardkv.cli.measure.bench_map import following_map
 from shardkv.cli.measure.bench_view import IntervalLines, LiveView
 from shardkv.cli.shared.common import MAX_NUMBER, FiniteRange, NonEmptyPath, Seconds, parsed_with
@@ -60,7 +60,7 @@ from shardkv.cli.shared.options import (
     given_connection_options,
     run_async,
 )
-from shardkv.cli.shared.output import defer_json, print_line, print_result, print_table, warn
+from shardkv.cli.shared.output import defer_json, format_bytes, print_line, print_result, print_table, warn
 from shardkv.cli.shared.progress import Progress, following
 from shardkv.cli.shared.session import with_session
 from shardkv.cli.shared.signals import sigterm_interrupts
@@ -80,11 +80,11 @@ MAX_WORKERS = 256  # The largest --processes.
 MAX_GENERATOR_CPU = 0.9  # A process that uses more of a core than this probably limits the result.
 BACKLOG_WARNING_SECONDS = 1.0  # An open loop that falls further behind gets a warning, even if it catches up.
 MAX_KEYS = 1_000_000_000
-# With a skewed distribution, each worker keeps the popularity of every key in memory.
-MAX_SKEWED_KEYS = 20_000_000
 # The largest --rate, in operations per second and as a multiple of the measured capacity.
 MAX_RATE, MAX_CAPACITY_MULTIPLE = 10_000_000, 1_000
+LATENCY_COLUMNS = {"p50 ms": 0.5, "p99 ms": 0.99, "p99.9 ms": 0.999, "max ms": 1.0}
 CLEAN_OPTIONS = ("clean", "prefix", "controllers", "timeout", "output")  # All others describe a load.
+COMPARE_OPTIONS = ("compare", "files", "plot_file", "output")
 
 
 def _check_plot_file(context: click.Context, parameter: click.Parameter, value: Path | None) -> Path | None:
@@ -127,6 +127,7 @@ class Rate(Seconds):
 
 
 @click.command()
+@click.argument("files", nargs=-1, metavar="[FILE]...", type=NonEmptyPath(path_type=Path))
 @click.option(
     "--workload",
     type=click.Choice(sorted(WORKLOADS)),
@@ -215,7 +216,7 @@ class Rate(Seconds):
     "--prefix",
     default="",
     help="Keep all keys and reads below this prefix, as a user who is limited to it must. Such keys begin in "
-    "one shard, so they load one group until that shard is split.",
+    "one shard, so they load one group until `admin scatter` or the balancer spreads them.",
 )
 @click.option(
     "--distribution",
@@ -250,6 +251,11 @@ class Rate(Seconds):
     help="Generate no load, but delete the keys of the kept or killed run NAME. Give the run's --prefix too. "
     "This scans all keys below that prefix.",
 )
+@click.option(
+    "--compare",
+    is_flag=True,
+    help="Generate no load, but compare the runs that `-o json` has saved in each FILE with the first one.",
+)
 # The scripts in bench/ own their clusters, and the check would distort their figures for CPU and caches.
 @click.option("--no-name-check", is_flag=True, hidden=True)
 @click.option(
@@ -264,19 +270,22 @@ class Rate(Seconds):
     "plot_file",
     callback=_check_plot_file,
     type=NonEmptyPath(path_type=Path),
-    help="Draw throughput, latency and the changes of the shard map into FILE.png or FILE.svg.",
+    help="Draw throughput and latency by group and the changes of the shard map, or the comparison, into "
+    "FILE.png or FILE.svg.",
 )
 @click.option(
     "--timeout", type=Seconds(), default=30.0, show_default=True, help="Timeout of one operation in seconds."
 )
 @cluster_options(
-    "by_group, by_kind, bytes_read, bytes_written, errors, generator_cpu, interrupted, max_ms, misses, "
-    "never_began, ops, ops_per_s, p50_ms, p95_ms, p999_ms, p99_ms, seconds, timeline (the same figures by "
-    "group, by kind and by half second, the last with time and config); with --clean: deleted",
+    "by_group, by_kind, bytes_read, bytes_written, errors, generator_cpu, interrupted, map_events, max_ms, "
+    "misses, never_began, ops, ops_per_s, p50_ms, p95_ms, p999_ms, p99_ms, seconds, settings, timeline (the "
+    "rate and the latencies by group, by kind and by half second, the last with time, config and by_group); "
+    "with --clean: deleted; with --compare: differing_settings, runs",
     has_timeout=False,
 )
 @sigterm_interrupts()
 def bench(
+    files: tuple[Path, ...],
     workload: str,
     mix: tuple[float, ...] | None,
     read_ratio: float | None,
@@ -297,6 +306,7 @@ def bench(
     load: bool | None,
     keep: str | None,
     clean: str | None,
+    compare: bool,
     no_name_check: bool,
     interval: float | None,
     plot_file: Path | None,
@@ -312,12 +322,24 @@ def bench(
 
     The command changes only its own keys, which contain a random name or that of --keep. Unless you give
     --keep, it deletes them at the end, and merges the shards that automatic balancing has split for them.
+    By default, it chooses its keys so that each group gets the same number. It warns if the load is uneven.
 
     \b
     Example:
       shardkv bench --workload b --clients 200 --seconds 30
     """
+    if compare and (len(files) < 2 or clean is not None):
+        raise click.UsageError("--compare needs at least two files, and cannot be combined with --clean")
+    if files and not compare:
+        raise click.UsageError(f"unexpected argument {files[0]}: files are only for --compare")
+    if plot_file is not None and clean is None:
+        _check_can_plot(plot_file)
+    if compare:
+        _warn_of_ignored("--compare", COMPARE_OPTIONS)
+        compare_runs(files, plot_file, output)
+        return
     if clean is not None:
+        _warn_of_ignored("--clean", CLEAN_OPTIONS)
         _clean(clean, key_bytes(prefix), timeout, output)
         return
     if processes > clients:
@@ -336,20 +358,13 @@ def bench(
         warn(f"shardkv: --workload is ignored with {winner}{remainder}")
     if consistency != "leader" and not any(shares[kind] for kind in PLAIN_READS):
         warn("shardkv: --consistency is ignored, because this workload has no plain reads")
-    if keys > MAX_SKEWED_KEYS and (distribution or default_distribution) != "uniform":
-        raise click.UsageError(
-            f"--keys {keys} is too much where some are more popular: the limit is {MAX_SKEWED_KEYS}, or add "
-            "--distribution uniform"
-        )
-    if plot_file is not None:
-        _check_can_plot(plot_file)
     load_shape = Workload(
         mix=shares,
         distribution=distribution or default_distribution,
         keys=keys,
         value_bytes=value_size,
         shape=key_shape,
-        name=keep or f"bench-{secrets.token_hex(3)}",
+        name=keep or random_run_name(),
         ttl=ttl,
         is_kept=keep is not None,
         prefix=key_bytes(prefix),
@@ -378,16 +393,17 @@ def bench(
         job = replace(job, plan=replace(job.plan, callers=callers_for(job.plan.rate, job)))
     name = workload if mix is None and read_ratio is None else _describe(shares)
     before = _query_map(timeout)
-    configs = [SeenConfig(0.0, before.num)]
+    job = replace(job, workload=load_shape.spread_over(before))
+    configs, events = [SeenConfig(0.0, before.num)], list[MapEvent]()
     lines = IntervalLines(interval, seconds, before.groups, configs, err=output == "json") if interval else None
     first_line = f"run {load_shape.name}: if it leaves keys, `{_clean_command(load_shape)}` deletes them"
     view = LiveView(keys if job.load else 0, output, first_line, lines)
     if not no_name_check:
         _check_name_is_free(job)
     with nullcontext() if keep else _cleaning_up(job, view, before, output):
-        with following_map(configs) if interval or plot_file or output == "json" else nullcontext():
+        with following_map(configs, events) if interval or plot_file or output == "json" else nullcontext():
             results, capacity = _measure(job, multiple, view)
-        results.groups, results.configs = set(before.groups), configs
+        results.groups, results.configs, results.events = set(before.groups), configs, events
         if lines is not None:
             lines.finish(results)
         plan = job.plan
@@ -395,16 +411,18 @@ def bench(
             plan = replace(plan, rate=multiple * capacity, callers=callers_for(multiple * capacity, job))
         clients = plan.callers
         _print_results(results, name, clients, output, capacity)
-        if output != "json":
+        if output == "json":
+            defer_json({"settings": _settings(job, multiple)})
+        else:
             _print_generator_figures(results, processes, is_open_loop=rate is not None)
         if waiting := _count_stalled(results, plan):
             operations = plural(waiting, "operation was", "operations were")
             warn(f"shardkv: about {operations} still waiting at the interruption, and the figures omit them")
         for line in _explain_limits(results, plan) + explain_work(results.total().work, job.workload, job.load):
             warn(f"shardkv: {line}")
-        if output != "json":
-            for line in explain_idle_groups(results, job.workload, before):
-                print_line(line, err=True)
+        for explain in (explain_idle_groups, explain_uneven_load):
+            for line in explain(results, job.workload, before):
+                warn(line)
         if plot_file is not None:
             title = f"shardkv bench: workload {name}, {_describe_load(plan)}, {value_size:,}-byte values"
             _plot(results, title, plot_file)
@@ -418,6 +436,39 @@ def bench(
         raise Failed(f"nothing was measured: {reason}")
 
 
+def _warn_of_ignored(mode: str, used_options: tuple[str, ...]) -> None:
+    context = click.get_current_context()
+    for option in context.command.params:
+        is_unused = isinstance(option, click.Option) and option.name not in used_options
+        if is_unused and option.name in context.params and is_given(str(option.name)):
+            warn(f"shardkv: {option.opts[-1]} is ignored with {mode}")
+
+
+def _settings(job: Job, multiple: float | None) -> dict[str, object]:
+    """The effective value of each option that influences the figures, for `--compare`."""
+    workload, plan = job.workload, job.plan
+    return {
+        "mix": {kind: round(share, 6) for kind, share in zip(KINDS, workload.mix, strict=True) if share},
+        "distribution": workload.distribution,
+        "keys": workload.keys,
+        "key_shape": workload.shape,
+        "prefix": format_bytes(workload.prefix),
+        "value_size": workload.value_bytes,
+        "ttl": workload.ttl,
+        "keep": workload.name if workload.is_kept else None,
+        "load": job.load,
+        "clients": plan.callers,
+        "processes": job.processes,
+        "blocking": job.blocking,
+        "ops": plan.operations,
+        "seconds": plan.seconds,
+        "rate": plan.rate if multiple is None else f"{multiple:g}x",
+        "warm_up": plan.warm_up_seconds,
+        "consistency": plan.consistency,
+        "timeout": job.timeout,
+    }
+
+
 def _clean_command(workload: Workload) -> str:
     """The command that deletes the workload's keys."""
     prefix = ["--prefix", os.fsdecode(workload.prefix)] if workload.prefix else []
@@ -426,11 +477,6 @@ def _clean_command(workload: Workload) -> str:
 
 def _clean(name: str, prefix: bytes, timeout: float, output: str) -> None:
     """Delete the keys of an earlier run. Raises Failed if some keys may be either its or an application's."""
-    context = click.get_current_context()
-    for option in context.command.params:
-        is_of_load = option.name in context.params and option.name not in CLEAN_OPTIONS
-        if is_of_load and is_given(str(option.name)):
-            warn(f"shardkv: {option.opts[-1]} is ignored with --clean")
     controllers, tls, login = find_controllers(), find_tls(), find_login()
 
     def show(cleanup: Cleanup) -> None:
@@ -567,13 +613,13 @@ def _print_results(results: RunResults, name: str, clients: int, output: str, ca
     if len(rows) == 2:
         rows.pop()  # With only one kind of operation, its row would repeat the total.
     print_table(
-        ("workload", "clients", "ops/s", "p50 ms", "p99 ms", "p99.9 ms", "max ms"),
+        ("workload", "clients", "ops/s", *LATENCY_COLUMNS),
         [
             (
                 label,
                 callers,
                 f"{histogram.count / results.seconds:,.0f}",
-                *(f"{histogram.percentile(share) * 1000:.2f}" for share in (0.5, 0.99, 0.999, 1.0)),
+                *_latency_cells(histogram),
             )
             for label, callers, histogram in rows
         ],
@@ -581,12 +627,24 @@ def _print_results(results: RunResults, name: str, clients: int, output: str, ca
     shares = results.group_shares()
     if len(shares) > 1:
         rate = total.operations / results.seconds
-        print_table(("group", "ops/s"), [(gid, f"{share * rate:,.0f}") for gid, share in shares.items()])
+        print_table(
+            ("group", "ops/s", *LATENCY_COLUMNS),
+            [
+                (gid, f"{share * rate:,.0f}", *_latency_cells(total.latencies_of(gid)))
+                for gid, share in shares.items()
+            ],
+        )
     work = total.work
     click.echo(
         f"{plural(total.operations, 'operation')}, {plural(work.misses, 'miss', 'misses')}, "
         f"{format_size(work.bytes_read)} read, {format_size(work.bytes_written)} written"
     )
+
+
+def _latency_cells(histogram: Histogram) -> list[str]:
+    if not histogram.count:
+        return ["-"] * len(LATENCY_COLUMNS)
+    return [f"{histogram.percentile(share) * 1000:.2f}" for share in LATENCY_COLUMNS.values()]
 
 
 def _print_generator_figures(results: RunResults, processes: int, is_open_loop: bool) -> None:

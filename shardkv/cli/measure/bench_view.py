@@ -14,6 +14,7 @@ from shardkv.cli.shared.progress import Progress
 
 # The largest width of the live view, including its bars, in characters.
 LIVE_COLUMNS = 80
+LIVE_ROWS = 11
 # The headers and widths of the columns of --interval. The widths are fixed, because later lines are unknown.
 LINE_COLUMNS = {
     "time (UTC)": 10,
@@ -130,13 +131,14 @@ class LiveView:
             return
         self._live.start()
         self._results.add(index, interval)
+        self._results.intervals.pop(index - LIVE_ROWS, None)
         self._live.update(live_table(self._results, self._live.console.width), refresh=True)
 
 
 def live_table(results: RunResults, width: int) -> Table:
     """Tabulate the latest intervals. The bars use the part of `width` that the numbers leave free."""
     headers = ("second", "ops/s", "p50 ms", "p99 ms", "max ms", "errors")
-    shown = sorted(results.intervals.items())[-11:]
+    shown = sorted(results.intervals.items())[-LIVE_ROWS:]
     rows = [
         (
             f"{number * INTERVAL_SECONDS:.1f}",
