@@ -3,28 +3,33 @@
 Each poll costs the clerk and the leader about as much as a read, so thousands of pollers would leave no time
 for commits. The other transactions wait inside the clerk, and send nothing.
 
-They wait in the order of their arrival. But a call with a total deadline is *overdue* once it has waited for
-half of its time. Overdue calls have slots of their own, which go to the newest first (adaptive LIFO): under
-overload, the oldest would always be about to time out, and so would waste its turn.
+They wait in the order of their arrival. Calls with a total deadline have slots of their own, which go to the
+earliest deadline that can still be met. Under overload, the very first would always be about to time out, and
+so would waste its turn.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from bisect import bisect_left, insort
+from itertools import count
 from math import inf
 
 from shardkv.wire.util.tasks import resolve
+
+# A call needs this many times as long as the last one has kept its slot, which leaves time for its commit.
+TIME_MARGIN = 2
 
 
 class Pollers:
     """A semaphore for the transactions that poll for one key."""
 
-    def __init__(self, slots: int, is_lifo: bool, key: bytes = b"") -> None:
+    def __init__(self, slots: int, has_deadlines: bool, key: bytes = b"") -> None:
         self.key = key
         self._slots = self._free_slots = slots
-        self._is_lifo = is_lifo
-        self._waiters = OrderedDict[asyncio.Future[bool], None]()
+        self._has_deadlines = has_deadlines
+        self._waiters: list[tuple[float, int, asyncio.Future[bool]]] = []  # Sorted by deadline and arrival.
+        self._arrivals = count()
         # When a leader last kept one of them in its line, or gave it the turn. A leader limits each turn, and
         # drops those who wait for a lasting lock. So such a reply shows that the line advances.
         self.advanced_at = -inf
@@ -54,7 +59,8 @@ class Pollers:
             else:
                 resolve(has_slot, False)
 
-        self._waiters[has_slot] = None
+        waiter = (deadline if self._has_deadlines else inf, next(self._arrivals), has_slot)
+        insort(self._waiters, waiter)
         timer = loop.call_at(min(loop.time() + stall_seconds, deadline), check_progress)
         try:
             if not await has_slot:
@@ -65,11 +71,16 @@ class Pollers:
             raise
         finally:
             timer.cancel()
-            self._waiters.pop(has_slot, None)
+            index = bisect_left(self._waiters, waiter)
+            if self._waiters[index : index + 1] == [waiter]:
+                del self._waiters[index]
 
-    def release(self) -> None:
+    def release(self, held_seconds: float = 0.0) -> None:
+        """Pass a slot on. If no waiter has enough time left, it goes to the one that has the most."""
+        min_deadline = asyncio.get_running_loop().time() + TIME_MARGIN * held_seconds
         while self._waiters:
-            has_slot, _ = self._waiters.popitem(last=self._is_lifo)
+            index = min(bisect_left(self._waiters, (min_deadline,)), len(self._waiters) - 1)
+            _, _, has_slot = self._waiters.pop(index)
             if not has_slot.done():
                 has_slot.set_result(True)
                 return

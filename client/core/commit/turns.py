@@ -62,6 +62,8 @@ MAX_HOT_KEYS = 1024  # A clerk remembers the most recent ones.
 # A server runs only 512 calls of a connection at a time. So further transactions wait inside the clerk.
 MAX_RESERVATIONS = 256
 MAX_RESERVATIONS_PER_KEY = 2  # This many poll for one key at a time (`pollers.py`).
+# Those that only read the key have their turns at the same time, so more of them poll.
+MAX_READERS_PER_KEY = MAX_RESERVATIONS // 2
 # The backoff after a replica has not replied as a leader, or after a guarded attempt has lost.
 BACKOFF_SECONDS = (0.02, 0.05)
 RECHECK_SECONDS = 30.0  # A group that has rejected a reservation is not asked again for this long.
@@ -83,6 +85,9 @@ class Footprint(NamedTuple):
     def hot_keys(self) -> Iterator[bytes]:
         """The keys by which similar transactions are recognized. One that is only read is rarely hot."""
         return filter(None, chain(self.writes, [self.lost_at], *self.ranges))
+
+    def only_reads(self, key: bytes) -> bool:
+        return key in self.reads and key not in self.writes and not self.ranges
 
     def widened_to(self, spans: Sequence[Span]) -> Footprint:
         """A footprint with each span in place of the ranges within it. The spans must have ends."""
@@ -147,7 +152,7 @@ class ReservationClient:
         self.rejects_until: dict[Gid, float] = {}  # See `RECHECK_SECONDS`.
         # A reservation needs one slot of the clerk. Until its turn, it also needs one of a hot key.
         self.slots = asyncio.Semaphore(MAX_RESERVATIONS)
-        self.slots_by_key = WeakValueDictionary[tuple[bytes, frozenset[Gid], bool], Pollers]()
+        self.slots_by_key = WeakValueDictionary[tuple[bytes, frozenset[Gid], bool, bool], Pollers]()
         self.active: dict[Reservation, None] = {}  # The reservations that have a slot.
         # The keys that each waiting wide transaction writes. It is replaced, never changed, because other
         # threads read it. A commit to one of them must queue: the wide one would have to let it go first.
@@ -212,6 +217,7 @@ class Reservation:
         self._is_contended = False  # Whether it has had a conflict or a wait, so that its keys stay hot.
         self.has_left = False
         self._pollers: Pollers | None = None  # It has one of these slots.
+        self._got_slot_at = inf
         # These times show how long the last attempt ran before its commit. They are `inf` until then.
         self._attempt_began = inf
         self._commit_began = inf
@@ -269,7 +275,7 @@ class Reservation:
                             await self._let_rivals_back_off()
         finally:
             if self._pollers is not None:  # A function that stalls in its turn must not keep the slot.
-                self._pollers.release()
+                self._pollers.release(held_seconds=self._loop.time() - self._got_slot_at)
                 self._pollers = None
             self._attempt_began = self._loop.time()
             self._commit_began = inf
@@ -435,51 +441,37 @@ class Reservation:
     async def _become_poller(self, timeout: float, total_timeout: float | None) -> float:
         """Wait behind the clerk's other transactions, and return how long to poll. Raises TimeoutError."""
         now = self._loop.time
-        deadline = now() + (total_timeout or timeout)
-        halfway = now() + (total_timeout or timeout) / 2
+        deadline = now() + (total_timeout or timeout / 2)
         await self._client.load_map(timeout / 2)
         # An active reservation is in line already. One for a commit holds up the clerk's later writes to its
         # keys, so it must not wait behind them.
         if self not in self._client.active and not self._is_for_commit:
-            pollers = self._find_pollers(is_overdue=False)
+            pollers = self._find_pollers(has_deadline=total_timeout not in (None, inf))
             self.is_crowded = pollers.is_full
             if pollers.is_full:  # Others may wait behind it, and need an early reply as a sign of progress.
                 self._is_blocked = False
             # Those that only read a key do not conflict. If their waits kept it hot, they would queue for ever.
             self.has_waited = pollers.is_full and self._writes_any([pollers.key])
-            try:
-                await pollers.acquire(timeout / 2, halfway)
-            except TimeoutError:
-                if total_timeout in (None, inf):
-                    raise
-                return await self._become_overdue_poller(deadline)
-            self._pollers = pollers
-        if total_timeout is None:
-            return halfway - now()
-        return min(timeout, deadline - now()) / 2
+            await pollers.acquire(timeout / 2, deadline)
+            self._pollers, self._got_slot_at = pollers, now()
+        # One that gets its slot late polls until the deadline, and so spoils no turn.
+        return min(timeout / 2, deadline - now())
 
-    async def _become_overdue_poller(self, deadline: float) -> float:
-        """Like `_become_poller`. One that gets its slot late polls until the deadline, and spoils no turn."""
-        poll_seconds = (deadline - self._loop.time()) / 2
-        pollers = self._find_pollers(is_overdue=True)
-        await pollers.acquire(poll_seconds, deadline)
-        self._pollers = pollers
-        return min(poll_seconds, deadline - self._loop.time())
-
-    def _find_pollers(self, is_overdue: bool) -> Pollers:
+    def _find_pollers(self, has_deadline: bool) -> Pollers:
         """Return the slots of the first hot key for which others poll, or else new ones.
 
         Transactions share slots only if they need the same groups, so a dead group holds up no others.
         """
         client, footprint = self._client, self.footprint
         gids = frozenset(client.router.lookup(key)[1] for key in chain(footprint.hot_keys, footprint.reads))
-        names = [(key, gids, is_overdue) for key in footprint.hot_keys] or [(b"", gids, is_overdue)]
+        names = [(key, gids, has_deadline, footprint.only_reads(key)) for key in footprint.hot_keys]
         for pollers in map(client.slots_by_key.get, names):
             if pollers is not None and pollers.is_in_use:  # Unused ones stay until they are garbage-collected.
                 return pollers
         key = footprint.contended_key
-        new_pollers = Pollers(MAX_RESERVATIONS_PER_KEY, is_overdue, key)
-        return client.slots_by_key.setdefault((key, gids, is_overdue), new_pollers)
+        only_reads = footprint.only_reads(key)
+        pollers = Pollers(MAX_READERS_PER_KEY if only_reads else MAX_RESERVATIONS_PER_KEY, has_deadline, key)
+        return client.slots_by_key.setdefault((key, gids, has_deadline, only_reads), pollers)
 
     async def _acquire_slot(self) -> None:
         """Wait inside the clerk until it may have one more reservation at the servers. Raises TimeoutError.

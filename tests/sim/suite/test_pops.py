@@ -10,6 +10,7 @@ from shardkv.client.core.requests import DEFAULT_TIMEOUT
 from shardkv.shardctrler.shard_map import Shard
 from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
+from tests.sim.loop import world_time
 from tests.sim.processes import Process
 from tests.sim.world import World, in_world
 from tests.state.one_machine import value_at
@@ -112,3 +113,20 @@ async def test_the_writes_of_another_clerk_do_not_starve_a_pop(world: World) -> 
     await counting
     assert collected > 0
     assert collected + int(await collector.pop(KEY, b"0")) == increments
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_no_pop_of_a_namespace_starves_in_a_line_that_takes_most_of_its_timeout(world: World) -> None:
+    writer, namespace, timeout = world.clerk(), world.clerk().namespace("n/"), 2.0
+    end, waits = world_time() + 2 * timeout, []
+
+    async def collect() -> None:
+        while (began := world_time()) < end:
+            await namespace.pop(KEY, timeout=timeout)
+            waits.append(world_time() - began)
+
+    collecting = asyncio.gather(*(collect() for _ in range(60)))
+    while not collecting.done():
+        await writer.put(namespace.full_key(KEY), str(world_time()))
+    await collecting
+    assert max(waits) > timeout / 2

@@ -82,7 +82,7 @@ async def test_unused_slots_that_are_not_collected_yet_do_not_let_a_transaction_
     await occupy_slots(queues)
     unused = Reservation(queues.client)
     unused.footprint = footprint_of(body_of([b"0"]))
-    kept_alive = unused._find_pollers(is_overdue=False)
+    kept_alive = unused._find_pollers(has_deadline=False)
     reservation = await queues.reserve(body_of([b"0", b"a"]), timeout=0.1)
     assert reservation.is_crowded and not kept_alive.is_in_use
 
@@ -132,11 +132,9 @@ async def test_a_wait_outlasts_half_of_the_timeout_only_while_the_line_advances(
     assert now() - began == pytest.approx(seconds)
 
 
-@pytest.mark.parametrize(
-    ("reply", "last_seconds"), [(WAITING, 1.0), (LOST, 0.75)], ids=["advancing", "stalled"]
-)
+@pytest.mark.parametrize(("reply", "last_seconds"), [(WAITING, 1.0), (LOST, 0.5)], ids=["advancing", "stalled"])
 @in_virtual_time
-async def test_overdue_calls_have_slots_of_their_own_and_wait_for_them_while_the_line_advances(
+async def test_calls_with_a_deadline_have_slots_of_their_own_and_wait_for_them_while_the_line_advances(
     reply, last_seconds
 ):
     queues = Queues()
@@ -149,17 +147,36 @@ async def test_overdue_calls_have_slots_of_their_own_and_wait_for_them_while_the
         return now() - began
 
     ahead = asyncio.gather(*(wait(20) for _ in range(MAX_RESERVATIONS_PER_KEY)))
-    await asyncio.sleep(10.1)
+    await asyncio.sleep(0.1)
     assert len(contenders(queues)) == 2 * MAX_RESERVATIONS_PER_KEY
     assert await wait(1) == pytest.approx(last_seconds)
-    assert await ahead == pytest.approx([15] * MAX_RESERVATIONS_PER_KEY)
+    assert await ahead == pytest.approx([10] * MAX_RESERVATIONS_PER_KEY)
 
 
-@pytest.mark.parametrize(("is_lifo", "expected"), [(False, [0, 1, 2]), (True, [2, 1, 0])])
+@pytest.mark.parametrize(
+    ("has_deadlines", "held_seconds", "expected"),
+    [(False, 4, [9, 5, 7]), (True, 0, [5, 7, 9]), (True, 2, [7, 9, 5]), (True, 5, [9, 7, 5])],
+)
+@in_virtual_time
+async def test_a_slot_goes_to_the_earliest_deadline_that_can_be_met(has_deadlines, held_seconds, expected):
+    pollers, order = Pollers(1, has_deadlines), []
+
+    async def use_slot(deadline):
+        await pollers.acquire(LONG, deadline)
+        order.append(deadline)
+        pollers.release(held_seconds)
+
+    await pollers.acquire(LONG, inf)
+    asyncio.get_running_loop().call_at(2, pollers.release, held_seconds)
+    await asyncio.gather(*map(use_slot, [9, 5, 7]))
+    assert order == expected
+
+
+@pytest.mark.parametrize("has_deadlines", [False, True])
 @pytest.mark.parametrize("is_cancelled_first", [True, False])
 @in_virtual_time
-async def test_a_slot_passes_on_in_order_and_past_cancelled_waiters(is_lifo, expected, is_cancelled_first):
-    pollers, order = Pollers(1, is_lifo), []
+async def test_a_slot_passes_on_in_order_and_past_cancelled_waiters(has_deadlines, is_cancelled_first):
+    pollers, order = Pollers(1, has_deadlines), []
 
     async def use_slot(number):
         await pollers.acquire(LONG, inf)
@@ -173,7 +190,7 @@ async def test_a_slot_passes_on_in_order_and_past_cancelled_waiters(is_lifo, exp
     for step in steps if is_cancelled_first else reversed(steps):
         step()
     await asyncio.gather(*others)
-    assert order == expected and not pollers.is_full
+    assert order == [0, 1, 2] and not pollers.is_full
 
 
 @pytest.mark.parametrize(("replies", "has_polled"), [([FREE, FREE], True), ([WAITING, DROPPED], False)])
@@ -189,12 +206,15 @@ async def test_turns_show_that_the_line_advances_but_joining_and_being_dropped_d
     assert len(contenders(queues)) == callers + has_polled
 
 
-@pytest.mark.parametrize(("total_timeout", "seconds"), [(inf, 0.15 + 0.1), (0.32, 0.15 + 0.17 / 2)])
+@pytest.mark.parametrize(("total_timeout", "seconds"), [(inf, 0.15 + 0.1), (0.2, 0.2)])
 @in_virtual_time
 async def test_the_time_for_polling_begins_with_the_slot_but_ends_within_the_total(total_timeout, seconds):
     queues = Queues()
     queues.replies[1] = [WAITING]
-    first, *_ = await occupy_slots(queues)
+    ahead = (Reservation(queues.client) for _ in range(MAX_RESERVATIONS_PER_KEY))
+    waits = (each.wait(footprint_of(ONE_KEY), LONG, total_timeout=LONG * total_timeout) for each in ahead)
+    first, *_ = map(asyncio.create_task, waits)
+    await asyncio.sleep(RTT / 2)
     began = now()
     asyncio.get_running_loop().call_later(0.15, first.cancel)
     assert not await Reservation(queues.client).wait(footprint_of(ONE_KEY), 0.2, total_timeout=total_timeout)
