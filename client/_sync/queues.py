@@ -243,7 +243,8 @@ class Queue(Generic[ValueT]):
         ever, and 0 does not wait. `timeout` applies to each request. An outage that begins during the wait
         causes an error only if it lasts until the end of the wait.
 
-        While other workers keep winning the free jobs, the call competes with them for up to `timeout` seconds.
+        If it loses a job to another worker, the call tries again within `timeout`, until no job is left that
+        was due by the end of the wait.
 
         If the call is interrupted or fails, the jobs that it has claimed are released.
         """

@@ -35,6 +35,9 @@ class SearchOptions:
     late_commit_seconds: float = 0.25
     # A worker picks one of the first few batches at random. Their number doubles after a conflict, up to this.
     max_spread: int = 64
+    # If one call loses repeatedly, faster workers take all those batches first. The number then grows by this
+    # factor, up to `MAX_TAKE`.
+    outrun_growth: int = 8
     # The number shrinks by this factor after each success.
     spread_decay: float = 0.95
     # A lost attempt that takes longer than this is a sign of overload, unless an attempt in a turn does too.

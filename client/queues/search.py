@@ -56,6 +56,7 @@ class ScanResult:
     free: list[ListedJob] = field(default_factory=list)
     has_more: bool = False  # Whether further due jobs follow.
     claimed: int = 0  # The number of claimed jobs that it has passed.
+    last_claimed: bytes = b""  # The last of those.
     # The first due job without a claim, or else the last claimed one. The next scan can begin there.
     resume_at: bytes | None = None
     next_due_ns: int | None = None  # The due time of the first delayed job, if the scan has reached one.
@@ -93,8 +94,8 @@ class Search:
 
     # ---- Scanning
 
-    async def find(self, wanted: int, is_skipped: JobFilter, timeout: float) -> list[ListedJob]:
-        """Return up to `wanted` of the oldest due jobs that have no claim, and are not skipped."""
+    async def find(self, wanted: int, is_skipped: JobFilter, timeout: float) -> ScanResult:
+        """Scan for up to `wanted` of the oldest due jobs that have no claim, and are not skipped."""
         is_rewind = not self._uses_cursor or self._loop.time() >= self._rewind_at
         if is_rewind:
             self._rewind_at = self._loop.time() + self._rewind_seconds
@@ -123,7 +124,7 @@ class Search:
                 # A costly scan may outlast the interval. Without a pause after it, every scan would rewind.
                 self._rewind_at = self._loop.time() + self._rewind_seconds
         self._record(result, now_ns)
-        return result.free
+        return result
 
     def rewind(self) -> None:
         """Scan again at once, from the head, because a job may be free anywhere."""
@@ -292,6 +293,7 @@ async def _read_due_jobs(scan: JobScan, wanted: int, is_skipped: JobFilter, now_
             result.resume_at = job.key
         if job.is_claimed:
             result.claimed += 1
+            result.last_claimed = job.key
             continue
         has_seen_unclaimed = True
         if is_skipped(job):

@@ -37,7 +37,8 @@ from shardkv.client.core.requests import quoted
 from shardkv.client.errors import ClerkClosed, ShardKVError
 from shardkv.client.queues.claim_line import ClaimLine, timeout_after_turn
 from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim, delete_job
-from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of, new_stamp, stamp_key
+from shardkv.client.queues.clock import NS_PER_SECOND
+from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, due_ns_of, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH, QueueOptions
 from shardkv.client.queues.search import Search
 from shardkv.client.queues.shared_scans import SharedScans
@@ -91,6 +92,9 @@ class Worker:
         # The number of batches from which the next one is picked. Conflicts raise it, and successes lower it.
         # At 4, a call for 10 jobs scans for 40, and tries to claim the first, second, third or fourth 10.
         self._spread = 1.0
+        self._highest_pick = b""  # A claim on a job beyond this one belongs to another worker.
+        self._has_seen_rival = False  # Whether the last scan has passed such a claim.
+        self._oldest_due_ns = 0  # The due time of the first free job in the last scan that has found any.
         self._picked: set[bytes] = set()  # The jobs that a call of this worker is trying to claim.
         self._last_attempt: JobClaim | None = None  # The one claim on a job that is on its last attempt.
         self._postponed: set[bytes] = set()  # Other such jobs. It is empty unless there is that claim.
@@ -159,12 +163,17 @@ class Worker:
     async def _take_free_jobs(self, count: int, wait_deadline: float, timeout: float) -> list[TakenJob]:
         """Claim jobs that are free now. Return none if there are none, or others win for `timeout` seconds.
 
+        After a loss, it also returns none if others have taken all jobs that were due by `wait_deadline`.
+
         In a crowded queue, the call may wait for a turn until `wait_deadline`, and then tries without one.
         Once such attempts fail, they would take longer than the line, and halve the rate of all workers. Calls
         then wait further. That counts towards `timeout`, and takes at most half of it.
         """
         deadline = self.loop.time() + timeout
         extended_deadline = max(self.loop.time() + timeout / 2, wait_deadline)
+        wait_seconds = max(wait_deadline - self.loop.time(), 0.0)
+        wait_end_ns = self._store.clerk_core.job_clock.now_ns() + wait_seconds * NS_PER_SECOND
+        has_lost = False
         while True:
             self._check_open()
             line_deadline = extended_deadline if self._line.needs_turns else wait_deadline
@@ -182,25 +191,35 @@ class Worker:
                     raise
                 if not batch:
                     return []
+                has_only_later_jobs = self._oldest_due_ns > wait_end_ns
                 taken = await self._take_batch(batch, timeout)
                 seconds = self.loop.time() - began
                 if has_turn:
                     self._line.record_turn(seconds)
                 elif not taken:
                     self._line.record_loss(seconds, self._spread)
-            if taken or self.loop.time() >= deadline:
+            if taken or self.loop.time() >= deadline or (has_lost and has_only_later_jobs):
                 return taken
+            # A lone worker loses only to expiry, and must go on taking the oldest jobs.
+            if has_lost and self._has_seen_rival:
+                self._spread = min(self._spread * SEARCH.outrun_growth, MAX_TAKE)
+            has_lost = True
 
     async def _pick(self, count: int, timeout: float) -> list[ListedJob]:
         """Scan for a batch of `count` free jobs. It is smaller only if there are no more."""
         self._check_open()  # A scan would reset the hint by which `close` ends the waiting calls.
         wanted = max(count, min(count * int(self._spread), MAX_TAKE))
-        free = await self._search.find(wanted, self._is_skipped, timeout)
-        if len(free) <= count:
-            return free
-        self._search.hint_now()  # The other jobs are left for the next call.
-        first = min(count * self._rng.randrange(ceil(len(free) / count)), len(free) - count)
-        return free[first : first + count]
+        scan = await self._search.find(wanted, self._is_skipped, timeout)
+        self._has_seen_rival = scan.last_claimed > self._highest_pick
+        batch = free = scan.free
+        if len(free) > count:
+            self._search.hint_now()  # The other jobs are left for the next call.
+            first = min(count * self._rng.randrange(ceil(len(free) / count)), len(free) - count)
+            batch = free[first : first + count]
+        if batch:
+            self._oldest_due_ns = due_ns_of(free[0].key)
+            self._highest_pick = max(self._highest_pick, batch[-1].key)
+        return batch
 
     def _is_skipped(self, listed: ListedJob) -> bool:
         if listed.key in self._picked or listed.key in self._postponed:
@@ -312,7 +331,8 @@ class Worker:
                 # oldest jobs. Another worker's claim leaves the payload alone, so it shows at the stamp.
                 if any(claim.job == transaction.unexpected for claim in claims):
                     return None
-                self._spread = min(self._spread * 2, SEARCH.max_spread)
+                if self._spread < SEARCH.max_spread:
+                    self._spread = min(self._spread * 2, SEARCH.max_spread)
         except BaseException:
             # The clerk's writes to a key take effect in order, so the release follows the claim, if any.
             self.release_in_background(claims)

@@ -142,9 +142,9 @@ def test_a_call_whose_turn_does_not_come_takes_a_job_without_it(wait, losses, ex
 
 
 @pytest.mark.parametrize(
-    ("wait", "losses", "job_count", "seconds"), [(0, 1, 1, 0.5), (0, inf, 0, 1), (2, inf, 0, 3)]
+    ("wait", "losses", "job_count", "seconds"), [(0, 1, 1, 0.5), (0, inf, 0, 0.5), (2, inf, 0, 2)]
 )
-def test_a_call_whose_turn_does_not_come_competes_for_the_rest_of_its_timeout(wait, losses, job_count, seconds):
+def test_a_call_whose_turn_does_not_come_competes_for_the_jobs_of_its_wait(wait, losses, job_count, seconds):
     """An empty result after one conflict would end a loop that drains the queue."""
 
     @in_small_world
