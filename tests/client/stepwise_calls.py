@@ -166,12 +166,8 @@ TRANSACTIONS = {
     "clerk.transaction": per_request(transaction_block),
     "clerk.transactional": per_request(lambda c: c.clerk.transactional(copy)(c)),
     "clerk.transact, failing": per_request(fail_after_reading, raises=(KeyError,)),
-    # The wait between two attempts is no request. If the key's queue is silent, it takes half of the timeout.
     "clerk.transact, contended": per_request(
-        lambda c: c.clerk.transact(copy, c),
-        is_contended=True,
-        limit=lambda timeout: 1.5 * timeout,
-        raises=CONFLICTS,
+        lambda c: c.clerk.transact(copy, c), is_contended=True, raises=CONFLICTS
     ),
     "tx.get": in_transaction(lambda tx, c: tx.get(c.low)),
     "tx.get_many": in_transaction(lambda tx, c: tx.get_many(c.keys)),
