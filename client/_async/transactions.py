@@ -25,7 +25,7 @@ from math import inf
 from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from shardkv.client._async.driver import try_acquire
-from shardkv.client._async.fenced_reads import AsyncFencedReads
+from shardkv.client._async.fenced_reads import AsyncFencedReads, run_opening
 from shardkv.client._async.single_keys import AsyncSingleKeys, read_entries
 from shardkv.client._async.snapshots import AsyncSnapshots
 from shardkv.client.core.commit.turns import (
@@ -1032,7 +1032,7 @@ class AsyncTransaction(AsyncTransactionBase):
         read_set = ReadSet.of(body)
         action = Action.OPEN if read_set.with_deadlines else Action.READ  # Entries are always read anew.
         open_fence = partial(fence.open, read_set, self._call_deadline(), action=action, needs_hold=True)
-        return await self._clerk._on_loop_or_undo(open_fence, None)
+        return await run_opening(self._clerk, open_fence)
 
     def _fenced_values(self, keys: list[bytes]) -> dict[bytes, bytes | None] | None:
         """The values that the opening has brought, if it has all of these. That keeps the hold short."""

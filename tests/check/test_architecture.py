@@ -199,7 +199,7 @@ PLANTED = [
     ("shardkv/state/codec.py", "ShardDescriptor(a, b, c, d, e, f, g, h, i, j)", "long_calls_use_keywords"),
     ("shardkv/server/reads/long.py", "pass\n" * 600, "server_files_stay_short"),
     ("raft/wal.py", "log = logging.getLogger('shardkv.raft.log')", "modules_ask_only_for_their_own_logger"),
-    ("shardkv/server/history.py", "Feature.VERSIONS.level", "only_state_machines_know_old_levels"),
+    ("shardkv/server/watching.py", "Feature.VERSIONS.level", "only_state_machines_know_old_levels"),
     (
         "shardctrler/planner.py",
         "from shardkv.shardctrler.features import POLICY_LEVEL",
