@@ -229,7 +229,7 @@ class Undo(Transactions):
         A write also fails if its key has just expired. The key then gets a new decision, and the write is
         repeated. Both loops end, because each round needs an expiry, and an absent key cannot expire again.
         """
-        while linked := _linked_records(page, decisions) if run.rules.is_strict else []:
+        while run.rules.is_strict and (linked := _linked_records(page, decisions)):
             try:
                 unexpected = self._write_together(linked, decisions, deadline)
             except TransactionTooLarge:  # Such keys are written one by one, like those of a huge unit.

@@ -70,9 +70,7 @@ class WatchSegment:
     is_denied: bool = False  # Set by the server itself if the caller may not read all of the ranges.
     # Only a mirror's poll has these two. `scope` is its whole range, and requests a `TransactionReport`.
     scope: Span | None = None
-    is_probe: bool = (
-        False  # Whether the report should cover all transactions, and not only those that it names.
-    )
+    is_probe: bool = False  # Whether the report should also cover the transactions that it does not name.
 
     @property
     def is_arriving(self) -> bool:
@@ -251,9 +249,8 @@ class Unpacker:
         (has_report,) = self.numbers(1)
         if not has_report:
             return None
-        has_unnamed, is_probed, has_prepared, prepared_count, transaction_count, unserved_count = self.numbers(
-            6
-        )
+        has_unnamed, is_probed, has_prepared = self.numbers(3)
+        prepared_count, transaction_count, unserved_count = self.numbers(3)
         prepared = frozenset(self.numbers(prepared_count)) if has_prepared else None
         unserved = self.spans(unserved_count)
         transactions = []
