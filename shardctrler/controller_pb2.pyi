@@ -291,14 +291,16 @@ class MoveShard(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., gid: _Optional[int] = ...) -> None: ...
 
 class SplitShard(_message.Message):
-    __slots__ = ("shard", "key", "force")
+    __slots__ = ("shard", "key", "force", "protects_existing")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    PROTECTS_EXISTING_FIELD_NUMBER: _ClassVar[int]
     shard: int
     key: bytes
     force: bool
-    def __init__(self, shard: _Optional[int] = ..., key: _Optional[bytes] = ..., force: bool = ...) -> None: ...
+    protects_existing: bool
+    def __init__(self, shard: _Optional[int] = ..., key: _Optional[bytes] = ..., force: bool = ..., protects_existing: bool = ...) -> None: ...
 
 class MergeShard(_message.Message):
     __slots__ = ("shard", "force", "right")

@@ -16,8 +16,9 @@ REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can get a new owner 
 RELOCATION_LEVEL = 10  # The addresses of a group can change after it has left.
 DISABLED_USERS_LEVEL = 11  # A restore can add disabled users, and enable access control in the same step.
 WITHDRAWALS_LEVEL = 11  # Removed users and withdrawn secrets do not count towards the limit of revocations.
-# This level adds no state. It records that the cluster has risen, so that new groups begin at their level 15.
+# This level records that the cluster has risen, so that new groups begin at their level 15.
 RISEN_GROUPS_LEVEL = 12
+PROTECTION_LEVEL = 12  # A boundary that exists already can be protected from automatic merges.
 FLOOR = WITHDRAWALS_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
 LEVEL = RISEN_GROUPS_LEVEL  # The highest level that this release supports.
 NEWEST_FEATURES: tuple[str, ...] = ()  # What that level adds, for `shardkv status`.

@@ -46,6 +46,7 @@ from shardkv.shardctrler.features import (
     NODES_LEVEL,
     PLACEMENT_LEVEL,
     POLICY_LEVEL,
+    PROTECTION_LEVEL,
     REBUILD_LEVEL,
     RELOCATION_LEVEL,
     WALL_DATES_LEVEL,
@@ -342,11 +343,20 @@ class ControllerMachine(InMemoryMachine):
                     self._last_addresses[group.gid] = group
             elif op == "pin":
                 self.auto.pin(self.config, request.pin.shard, request.pin.pinned)
+            elif self._protects_boundary(request.split):
+                self._check_not_in_doubt()
+                self.auto.manual_boundaries.add(request.split.shard)
             else:
                 self._change_map(request)
         except AdminRejection as rejected:
             return self._reply(rejected.kind, str(rejected))
         return self._reply()
+
+    def _protects_boundary(self, split: pb.SplitShard) -> bool:
+        """Whether a split has nothing to do but to protect the start of its shard."""
+        if not split.protects_existing or self.level < PROTECTION_LEVEL:
+            return False
+        return planner.require_shard(self.config, split.shard).start == split.key
 
     def _change_map(self, request: pb.AdminRequest) -> None:
         """Make the change of the map that an operator has requested. Raises AdminRejection."""

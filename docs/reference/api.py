@@ -35,7 +35,15 @@ SECTIONS = {
         *("Namespace", "Codec", "TypedJson", "NamespaceBatch", "NamespaceTransaction"),
         *("NamespaceAtomic", "NamespaceSnapshot"),
     ],
-    "Administration": ["ShardAdmin", "ShardMap", "ShardInfo", "MapChange", "ShardMove", "ClusterStatus"],
+    "Administration": [
+        "ShardAdmin",
+        "ShardMap",
+        "ShardInfo",
+        "MapChange",
+        "ShardMove",
+        "ClusterStatus",
+        "MoveStatus",
+    ],
     "Login and TLS": ["Login", "Operator", "Tls"],
 }
 # Applications create these classes themselves. They get all others from a clerk.

@@ -8,6 +8,8 @@ from shardkv.shardctrler.client import NO_CHANGES, AdminRefused, ControllerClien
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.calls import Reason
 
+MAX_GROUPS = 100_000  # The highest number of groups that an operator may fix.
+
 
 async def list_nodes(controller: ControllerClient, timeout: float) -> pb.NodeList:
     """The nodes, and what the planner is doing. The list is empty in a cluster that was started by hand."""

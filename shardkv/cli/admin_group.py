@@ -10,6 +10,7 @@ from shardkv.cli.shared.common import LazyGroup
 LAZY_COMMANDS = {
     "abort-restore": "backups.abort_restore:abort_restore",
     "access": "access.users:access",
+    "assign": "shard_map.change_map:assign",
     "auto": "shard_map.balancing:auto",
     "check": "operate.check:check",
     "damage": "operate.members:damage",
@@ -30,6 +31,7 @@ LAZY_COMMANDS = {
     "rebuild-map": "shard_map.rebuild_map:rebuild_map",
     "retain": "data.history:retain",
     "revoke": "access.revoke:revoke",
+    "scatter": "shard_map.change_map:scatter",
     "split": "shard_map.change_map:split",
     "status": "operate.status:status",
     "transfer-leader": "operate.members:transfer_leader",

@@ -50,7 +50,7 @@ async def test_a_mistake_is_no_repetition(world):
         "UnknownGroup": ["leave 33", "leave 3 33", "leave 2 3", "move 1 3", "leave 33 --data-is-lost --yes"],
         "Unsafe": ["leave 2 --data-is-lost --yes", "leave 3 --data-is-lost --yes"],
         "UnknownShard": ["move 9 1", "split 9 5", "merge 1 9", "merge 9 4", "merge 9"],
-        "KeyOutsideShard": ["split 1 6", "split 2 5", "split 4 5"],
+        "KeyOutsideShard": ["split 1 6", "split 2 5", "split 4 4"],
         "NoNeighbour": ["merge 1 2", "merge 4 1", "merge 1 1"],
         "Usage": ["merge 1 --if-needed"],
     }
@@ -58,7 +58,8 @@ async def test_a_mistake_is_no_repetition(world):
         for line in lines:
             await admin(world, f"{line} --wait", kind)
     assert (await world.config()).num == num
-    assert "has this change already" in await warnings_of(world, "split 1 5 --if-needed")
+    for shard in (1, 4):  # A script that looks up the key's shard names the new one when it runs again.
+        assert "has this change already" in await warnings_of(world, f"split {shard} 5 --if-needed")
     assert "already" in (await admin(world, "leave 3", "UnknownGroup"))["error"]["message"]
     assert "already" not in (await admin(world, "leave 33", "UnknownGroup"))["error"]["message"]
 

@@ -63,6 +63,8 @@ admin query
 admin split 1 !
 admin merge 1
 admin move 1 2 --wait
+admin assign 1 --prefix zz --wait
+admin scatter zz --wait
 admin rebalance
 admin join 1 {group} --if-new
 admin transfer-leader 1 1

@@ -182,6 +182,8 @@ SHARDS = [
         shows="every shard serves",
         before=[find_last_shard],
     ),
+    command("admin assign 1 --prefix data/7 --wait", WITH_CONTROLLERS, shows="every shard serves"),
+    command("admin scatter data/2 data/4 --wait", WITH_CONTROLLERS, shows="every shard serves"),
     command("admin rebalance --wait", WITH_CONTROLLERS, shows="every shard serves"),
     command("admin transfer-leader 1", WITH_CONTROLLERS, ANY, shows="instead of"),
     command("admin transfer-leader 0", WITH_CONTROLLERS, SIMULATED, shows="instead of"),

@@ -4,15 +4,25 @@ GENERATED from `shardkv/admin/api/async_admin.py` by `scripts/unasync.py`: edit 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Self
+from typing import Literal, Self, cast
 
-from shardkv.admin.api.calls import ChangeCall, query_map, set_pinned, summarize_status
+from shardkv.admin.api.calls import (
+    ChangeCall,
+    query_map,
+    set_balancer_mode,
+    set_group_count,
+    set_pinned,
+    summarize_status,
+)
 from shardkv.admin.api.drivers import AdminDriver
 from shardkv.admin.api.results import ClusterStatus, MapChange, ShardMap
-from shardkv.client.core.requests import Key, to_bytes
+from shardkv.admin.shard_map.layouts import Assignment, Layout, Scattering
+from shardkv.client.core.requests import Key, check_keys, to_bytes
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.balance.modes import MODES
+from shardkv.shardctrler.nodes.client import MAX_GROUPS
 from shardkv.wire.util.address import split_addresses
 
 
@@ -33,7 +43,8 @@ class ShardAdmin(AdminDriver):
 
     A call's retries never apply a change twice. MapChangeRefused, PermissionDenied and Unavailable mean that
     the map is unchanged, and MapChangeUnfinished that it has changed. After OutcomeUnknown, or if the call is
-    interrupted, either may be true: repeat the call with `if_needed` or `wait`.
+    interrupted, either may be true: repeat the call with `if_needed` or `wait`. The calls that name keys
+    instead of shards need neither option, and their repetition takes the steps that are missing.
     """
 
     def __enter__(self) -> Self:
@@ -104,10 +115,45 @@ class ShardAdmin(AdminDriver):
         request = pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid))
         return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
 
+    def assign(
+        self,
+        gid: int,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        wait: bool = False,
+        wait_timeout: float | None = None,
+        dry_run: bool = False,
+    ) -> MapChange:
+        """Give a group the keys with `prefix`, or those with `start <= key < end`, and pin them there.
+
+        This splits at both ends of the range, as `split` does, and moves the shards between them.
+        """
+        layout = Assignment(gid, start, end, prefix)
+        return self._run(ChangeCall(layout, wait, wait_timeout, if_needed=True, dry_run=dry_run))
+
+    def scatter(
+        self,
+        keys: Iterable[Key],
+        *,
+        wait: bool = False,
+        wait_timeout: float | None = None,
+        dry_run: bool = False,
+    ) -> MapChange:
+        """Split at these keys, as `split` does, and give the pieces to the groups in turn.
+
+        Each key begins a piece, and the last piece ends where its shard does. The keys below the first piece
+        stay, and the turns begin after their group. The pieces end up unpinned, even if they were pinned: the
+        balancer may move or split them, but does not merge them.
+        """
+        layout = Scattering(map(to_bytes, check_keys(keys)))
+        return self._run(ChangeCall(layout, wait, wait_timeout, if_needed=True, dry_run=dry_run))
+
     def split(
         self,
-        shard: int,
-        key: Key,
+        shard: int | Key | None = None,
+        key: Key | None = None,
         *,
         force: bool = False,
         wait: bool = False,
@@ -117,10 +163,23 @@ class ShardAdmin(AdminDriver):
     ) -> MapChange:
         """Split a shard in two. The new shard begins at `key`.
 
+        `split(key)` splits whichever shard has the key, and succeeds if one begins there already.
+        `split(shard, key)` is refused unless the key is inside that shard.
+
         A moving shard is split once it has arrived. Without `wait`, the call waits for that only within the
         timeout, and is then refused. `force` splits it at once, and its keys are unavailable until it arrives.
         """
-        request = pb.AdminRequest(split=pb.SplitShard(shard=shard, key=to_bytes(key), force=force))
+        if key is None and not isinstance(shard, int):
+            shard, key = None, shard  # The only argument is the key.
+        if key is None:
+            raise TypeError("split needs a key")
+        request: pb.AdminRequest | Layout
+        if shard is None:
+            request = Layout((to_bytes(key),), force)
+        else:
+            request = pb.AdminRequest(
+                split=pb.SplitShard(shard=cast(int, shard), key=to_bytes(key), force=force)
+            )
         return self._run(ChangeCall(request, wait, wait_timeout, if_needed, dry_run))
 
     def merge(
@@ -157,3 +216,19 @@ class ShardAdmin(AdminDriver):
     def unpin(self, shard: int) -> None:
         """Allow automatic changes of a shard again."""
         self._run(partial(set_pinned, shard, False))
+
+    def set_balancer(self, mode: Literal["on", "dry-run", "off"]) -> None:
+        """Set the mode of automatic balancing, as `shardkv admin auto` does."""
+        if mode not in MODES:
+            raise ValueError(f"mode must be one of {', '.join(map(repr, MODES))}, not {mode!r}")
+        self._run(partial(set_balancer_mode, mode))
+
+    def set_group_count(self, count: int) -> None:
+        """Fix the number of groups in a cluster of nodes, as `shardkv admin node groups` does.
+
+        With 0, it follows the slots again. The planner adds groups after the call has returned. It removes
+        none, so a lower number is refused: use `leave`.
+        """
+        if not isinstance(count, int) or not 0 <= count <= MAX_GROUPS:
+            raise ValueError(f"count must be an int from 0 to {MAX_GROUPS:,}, not {count!r}")
+        self._run(partial(set_group_count, count))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
@@ -11,12 +12,16 @@ from shardkv.admin.api.results import (
     ClusterStatus,
     MapChange,
     MapChangeUnfinished,
+    MoveStatus,
     ShardInfo,
     ShardMap,
     ShardMove,
 )
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
+from shardkv.admin.shard_map.arranger import Arranger, PartlyArranged
+from shardkv.admin.shard_map.balancing import query_or_set_mode
+from shardkv.admin.shard_map.layouts import Layout
 from shardkv.admin.shard_map.map_changes import spread_after, submit_when_arrived
 from shardkv.admin.shard_map.map_wait import (
     WAIT_SECONDS,
@@ -31,10 +36,13 @@ from shardkv.admin.status import collect_status
 from shardkv.client.core.requests import check_seconds
 from shardkv.observe.collecting.overview import AwaitedShards, Overview
 from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.observe.diagnosing.migrations import measure_migration
 from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Change, ShardId
+from shardkv.shardctrler.nodes.client import node_admin
+from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
+from shardkv.shardctrler.shard_map import Change, Shard, ShardId
 
 ARGUMENTS = {
     "--wait": "wait=True",
@@ -69,7 +77,48 @@ async def summarize_status(session: Session, timeout: float) -> ClusterStatus:
         shards=shards,
         serving=serving,
         can_stop=tuple(group.gid for group in departed if group.can_stop),
+        sizes=_shard_sizes(overview),
+        moves=tuple(_unfinished_moves(overview)),
     )
+
+
+def _shard_sizes(overview: Overview) -> dict[ShardId, int | None]:
+    """A moving shard has the size that its source reports. A report about other boundaries is outdated."""
+    sizes: dict[ShardId, int | None] = dict.fromkeys(shard.id for shard in overview.config.shards())
+    for _, id, status in overview.all_shards():
+        shard = overview.config.by_id.get(id)
+        if (
+            shard
+            and status.span == (shard.start, shard.end)
+            and status.is_served
+            and not status.is_size_partial
+        ):
+            sizes[id] = status.bytes
+    return sizes
+
+
+def _unfinished_moves(overview: Overview) -> Iterator[MoveStatus]:
+    """This includes the moves that have not begun, for example because their target is down."""
+    holders = {
+        id: gid for gid, id, status in overview.all_shards() if status.is_served or status.state == "FROZEN"
+    }
+    for shard in sorted(overview.unserved(), key=lambda shard: shard.start):
+        at_target = overview.shards(shard.gid).get(shard.id)
+        if at_target is not None and at_target.state == "PULLING":
+            share, seconds = measure_migration(at_target, overview.shards(at_target.peer).get(shard.id))
+            yield MoveStatus(shard.id, shard.start, shard.end, at_target.peer, shard.gid, share, seconds)
+        elif shard.gid and holders.get(shard.id, shard.gid) != shard.gid:
+            yield MoveStatus(shard.id, shard.start, shard.end, holders[shard.id], shard.gid, None, None)
+
+
+async def set_balancer_mode(mode: str, session: Session, timeout: float) -> None:
+    await _reach_controllers(session, timeout)
+    await query_or_set_mode(session, mode, timeout)
+
+
+async def set_group_count(count: int, session: Session, timeout: float) -> None:
+    await _reach_controllers(session, timeout)
+    await node_admin(session.controller, NodeAdminRequest(groups=count), timeout)
 
 
 async def set_pinned(shard: ShardId, pinned: bool, session: Session, timeout: float) -> None:
@@ -86,11 +135,22 @@ def _ignore(progress: object) -> None:
     """A program gets no reports of progress."""
 
 
+@contextmanager
+def _after_change(num: int) -> Iterator[None]:
+    """The errors of the steps after a change must not suggest that the call had no effect."""
+    try:
+        yield
+    except Failed as error:
+        raise MapChangeUnfinished(with_argument_names(str(error)), num) from None
+    except (AccessDenied, AdminRefused, BadQuery, ControllerUnavailable) as error:
+        raise MapChangeUnfinished(f"configuration {num} is made, but {error}", num) from None
+
+
 @dataclass
 class ChangeCall:
     """One change of the map, with the options of its command."""
 
-    request: pb.AdminRequest
+    request: pb.AdminRequest | Layout
     wait: bool
     wait_timeout: float | None
     if_needed: bool
@@ -101,6 +161,7 @@ class ChangeCall:
             raise ValueError("wait_timeout has no effect without wait=True")
         self._wait_seconds = WAIT_SECONDS if self.wait_timeout is None else check_seconds(self.wait_timeout)
         self._warnings: list[str] = []
+        self._leaving = () if isinstance(self.request, Layout) else self.request.leave.gids
 
     async def __call__(self, session: Session, timeout: float) -> MapChange:
         request, warn, may_repeat = self.request, self._warnings.append, self.wait or self.if_needed
@@ -111,32 +172,40 @@ class ChangeCall:
             sizes = {key: size.bytes for key, size in preview.move_sizes.items() if not size.is_partial}
             return self._result(preview.before.num, False, preview.changes, sizes)
         wait = partial(self._wait, session, timeout, _ignore) if self.wait else None
+        if isinstance(request, Layout):
+            try:
+                num, changes = await Arranger(session, timeout, warn, wait, self._wait_seconds).arrange(request)
+            except PartlyArranged as error:
+                raise MapChangeUnfinished(with_argument_names(str(error)), error.num) from None
+            with _after_change(num):
+                return await self._finish(session, timeout, num, changes, request.concerns)
         before, num = await submit_when_arrived(
             session, request, timeout, warn, may_repeat, wait, self._wait_seconds
         )
-        # The errors of the remaining steps must not suggest that the call had no effect.
-        try:
-            return await self._finish(session, timeout, before, num)
-        except Failed as error:
-            raise MapChangeUnfinished(with_argument_names(str(error)), num) from None
-        except (AccessDenied, AdminRefused, BadQuery, ControllerUnavailable) as error:
-            raise MapChangeUnfinished(f"configuration {num} is made, but {error}", num) from None
+        with _after_change(num):
+            seconds = self._wait_seconds if self.wait else None
+            num = await spread_after(session, request, num, timeout, seconds, _ignore, warn, warn)
+            changes = await session.changes_between(before, num, timeout)
+            return await self._finish(session, timeout, num, changes, concerned_shards(request))
 
-    async def _finish(self, session: Session, timeout: float, before: int, num: int) -> MapChange:
-        request, warn = self.request, self._warnings.append
-        seconds = self._wait_seconds if self.wait else None
-        num = await spread_after(session, request, num, timeout, seconds, _ignore, warn, warn)
-        changes = await session.changes_between(before, num, timeout)
+    async def _finish(
+        self,
+        session: Session,
+        timeout: float,
+        num: int,
+        changes: list[Change],
+        concerns: Callable[[Shard], bool] | None,
+    ) -> MapChange:
         if self.wait:
-            awaited = awaited_shards(changes, concerned_shards(request))
-            superseded = SupersededMoves(changes, num, request.leave.gids)
+            awaited = awaited_shards(changes, concerns)
+            superseded = SupersededMoves(changes, num, self._leaving)
             outcome = await self._wait(
                 session, timeout, lambda overview: superseded.update(overview, awaited.ids), awaited
             )
             outcome.check(num)
             self._warnings += filter(None, [superseded.warning, outcome.warning])
             self._warnings += (str(group) for group in outcome.departed if not group.can_stop)
-        return self._result(num, num != before, changes, {})
+        return self._result(num, bool(changes), changes, {})
 
     async def _wait(
         self,
@@ -148,7 +217,7 @@ class ChangeCall:
     ) -> WaitOutcome:
         is_limited = self.wait_timeout is not None
         wait = MapWait(session, awaited, timeout, self._wait_seconds, is_limited, began_at)
-        leaving = self.request.leave.gids
+        leaving = self._leaving
         outcome = await wait.until_served(leaving, on_overview, _ignore)
         return await wait.until_departed(leaving, _ignore) if outcome.is_served and leaving else outcome
 

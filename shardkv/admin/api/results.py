@@ -76,6 +76,27 @@ class MapChange:
 
 
 @dataclass(frozen=True, slots=True)
+class MoveStatus:
+    """A shard that is on its way to another group."""
+
+    shard: int
+    """The shard's number."""
+    start: bytes
+    """The lowest key of its range."""
+    end: bytes
+    """The first key above its range. It is empty for the last shard."""
+    source: int
+    """The group that it comes from."""
+    target: int
+    """The group to which the map assigns it."""
+    share: float | None
+    """The estimated share of its data that is copied, from 0 to 1, or None while that is unknown, as near the
+    end. It can fall, for example if the target gets a new leader."""
+    seconds_left: float | None
+    """The estimated time until the copy ends, or None while that is unknown."""
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterStatus:
     """The summary of `shardkv status`."""
 
@@ -91,6 +112,11 @@ class ClusterStatus:
     """How many of them are served by the group to which the map assigns them."""
     can_stop: tuple[int, ...]
     """The groups that have left and still run, but are no longer needed."""
+    sizes: dict[int, int | None]
+    """The estimated bytes of each shard's keys and values, by its number and in key order. A size is None until
+    a group that serves the shard has measured it."""
+    moves: tuple[MoveStatus, ...]
+    """The unfinished moves, in key order."""
 
 
 class MapChangeRefused(ShardKVError):

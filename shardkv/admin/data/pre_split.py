@@ -65,7 +65,7 @@ async def make_room(session: Session, sample: KeySample, notify: Callable[[str],
         raise Failed(
             f"the data would fill a group, so it was not written: {disks.describe_shortage(mapped)}. Other "
             f"groups have room, but the shards were not spread, because {obstacle}. Divide them among the "
-            "groups with `shardkv admin split` and `shardkv admin move`, or write the data in smaller parts"
+            "groups with `shardkv admin scatter`, or write the data in smaller parts"
         )
 
 

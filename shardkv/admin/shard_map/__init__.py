@@ -1,7 +1,8 @@
 """Reads and changes the shard map. The controllers' side is in `shardctrler/`.
 
 Begin with `map_changes.py`, which sends a change. `repetition.py` recognizes one that is made already, and
-`preview.py` finds out what one would do. `map_wait.py` waits for its effect.
+`preview.py` finds out what one would do. `map_wait.py` waits for its effect. A change that names keys
+instead of shards is in `layouts.py`, and `arranger.py` takes its steps.
 
 It may import `admin/*.py`, `client/`, `observe/`, `shardctrler/` and `wire/`.
 """

@@ -17,6 +17,9 @@ from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Shard
 
 MIN_REQUEST_SECONDS = 2.0  # However short the wait is, a request gets time for a login and a commit.
+ALREADY_MADE = "the map has this change already"
+
+WaitForShards = Callable[[AwaitedShards, float], Awaitable[WaitOutcome]]
 
 
 async def submit_change(
@@ -62,7 +65,7 @@ async def submit_when_arrived(
     timeout: float,
     on_warning: Callable[[str], None],
     may_repeat: bool,
-    wait: Callable[[AwaitedShards, float], Awaitable[WaitOutcome]] | None,
+    wait: WaitForShards | None,
     wait_timeout: float,
 ) -> tuple[int, int]:
     """Like `submit_change`, but if a shard to split or merge is still moving, `wait` for it and try again.
@@ -124,7 +127,7 @@ async def _accept_repetition(
 ) -> int:
     """Report that the map stays as it is, and return its number."""
     still_needed = await describe_still_needed(session, request.leave.gids, timeout)
-    on_warning(still_needed or "the map has this change already")
+    on_warning(still_needed or ALREADY_MADE)
     return (await session.controller.query_groups(timeout)).num
 
 

@@ -1,17 +1,21 @@
 """Finds out what a change of the shard map would do, without changing anything.
 
 The controllers plan the request itself (`shardctrler/draft.py`). If a group would get no shard, the splits
-are then chosen as by the real command (`spread.py`), on a copy of the map.
+are then chosen as by the real command (`spread.py`), on a copy of the map. So are the steps of a `Layout`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from shardkv.admin.session import Session
-from shardkv.admin.shard_map.map_changes import gives_each_group_a_shard, submit_change
+from shardkv.admin.shard_map.arranger import RACES
+from shardkv.admin.shard_map.layouts import Layout
+from shardkv.admin.shard_map.map_changes import ALREADY_MADE, gives_each_group_a_shard, submit_change
 from shardkv.admin.shard_map.spread import TOO_FEW_SHARDS, Show, SplitCandidate, split_largest
+from shardkv.client import AsyncShardClerk, ShardKVError
 from shardkv.observe.collecting.overview import POLL_INTERVAL_SECONDS
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -19,7 +23,7 @@ from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.even_shares import plan_by_load
 from shardkv.shardctrler.locating.whereabouts import poll_groups
-from shardkv.shardctrler.shard_map import Change, Config, Shard, ShardId
+from shardkv.shardctrler.shard_map import Change, Config, Gid, Shard, ShardId
 from shardkv.wire.status import ShardStatus
 from shardkv.wire.util.polling import Polls
 
@@ -38,8 +42,11 @@ class Size:
         is_partial = any(part.is_partial for part in parts)
         return Size(sum(part.bytes for part in parts), sum(part.keys for part in parts), is_partial)
 
-    def halves(self, share_below: float) -> tuple[Size, Size]:
+    def halves(self, share_below: float | None) -> tuple[Size, Size]:
         """The sizes below and above a split key, if all keys are equally large."""
+        if share_below is None:
+            unknown = Size(is_partial=self != Size())  # Only the parts of an empty shard are known.
+            return unknown, unknown
         lower_keys = round(self.keys * share_below)
         lower_bytes = self.bytes * lower_keys // max(self.keys, 1)
         lower = Size(lower_bytes, lower_keys, self.is_partial)
@@ -63,9 +70,18 @@ class Preview:
     _plan: pb.PreviewReply = field(default_factory=pb.PreviewReply)  # It stays empty without a request.
 
     async def run(
-        self, request: pb.AdminRequest | None, timeout: float, may_repeat: bool, on_warning: Show, show: Show
+        self,
+        request: pb.AdminRequest | Layout | None,
+        timeout: float,
+        may_repeat: bool,
+        on_warning: Show,
+        show: Show,
     ) -> None:
         """Plan a request. It fails like the real command, whose warnings go to `on_warning`."""
+        if isinstance(request, Layout):
+            await self._complete(False, timeout, show)
+            await self._arrange(request, timeout, on_warning)
+            return
         await submit_change(self.session, request, timeout, on_warning, may_repeat, send=self._plan_request)
         await self._complete(gives_each_group_a_shard(request), timeout, show)
 
@@ -108,7 +124,8 @@ class Preview:
         self.warn("the groups are still measuring their shards: for all sizes, give a longer --timeout")
         return served
 
-    def _apply(self, change: Change, share_below: float = 0.5) -> None:
+    def _apply(self, change: Change, share_below: float | None = 0.5) -> None:
+        """`share_below` is the share of the keys below a split, or None if that is unknown."""
         self.after.apply(change)
         self.changes.append(change)
         if split := change.split:
@@ -118,6 +135,51 @@ class Preview:
             parts = [self.sizes_after[merge.shard], self.sizes_after.pop(merge.right)]
             self.sizes_after[merge.shard] = Size.total(parts)
         self.move_sizes |= {(change.num, move.shard): self.sizes_after[move.shard] for move in change.moves}
+
+    async def _arrange(self, layout: Layout, timeout: float, on_warning: Show) -> None:
+        """Add the splits and moves of an `Arranger`.
+
+        The controllers know none of the new shards. So they check each step on the shard that has its keys now,
+        once for each shard that is split, and once for each target.
+        """
+        checked: set[tuple[ShardId, Gid]] = set()
+
+        async def check(request: pb.AdminRequest) -> None:
+            if (step := (request.split.shard, request.move.gid)) in checked:
+                return
+            checked.add(step)
+            try:
+                _, warning = await self._plan_request(request, timeout)
+                if warning:
+                    on_warning(warning)
+            except AdminRefused as error:
+                if error.kind not in RACES:
+                    raise
+
+        for key in layout.keys:
+            if (shard := self.after.lookup(key)).start != key:
+                split = pb.SplitShard(shard=self.before.lookup(key).id, key=key, force=layout.force)
+                await check(pb.AdminRequest(split=split))
+                change = planner.split(self.after, shard.id, key, self._plan.next_shard + len(self.changes))
+                self._apply(change, await self._share_below(shard, key, timeout))
+        for piece in layout.pieces(self.after):
+            for shard in [shard for shard in piece.shards(self.after) if shard.gid != piece.gid]:
+                move = pb.MoveShard(shard=self.before.lookup(shard.start).id, gid=piece.gid)
+                await check(pb.AdminRequest(move=move))
+                self._apply(planner.move(self.after, shard.id, piece.gid))
+        if not self.changes:
+            on_warning(ALREADY_MADE)
+
+    async def _share_below(self, shard: Shard, key: bytes, timeout: float) -> float | None:
+        """The share of the shard's keys below `key`, or None if they cannot be counted in time."""
+        size = self.sizes_after[shard.id]
+        if size.keys and not size.is_partial:
+            with suppress(ShardKVError):
+                async with AsyncShardClerk(
+                    self.session.addresses, timeout, dialer=self.session.dialer
+                ) as clerk:
+                    return min(await clerk.count(shard.start, key, timeout=timeout) / size.keys, 1)
+        return None
 
     async def _spread(self, served: Collection[ShardId], timeout: float, show: Show) -> None:
         """Add the splits and the rebalance of `spread_shards`, which splits only what the new owners serve."""

@@ -62,7 +62,7 @@ def _is_split(config: Config, split: pb.SplitShard) -> bool:
     """Later splits may have shortened the shard, but its start never changes."""
     shard = config.by_id.get(split.shard)
     is_boundary = config.lookup(split.key).start == split.key
-    return shard is not None and shard.start < split.key and is_boundary
+    return shard is not None and shard.start <= split.key and is_boundary
 
 
 async def _were_merged(session: Session, merge: pb.MergeShard, timeout: float) -> bool:

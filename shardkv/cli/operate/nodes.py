@@ -25,7 +25,7 @@ from shardkv.observe.diagnosing.node_summary import node_notes, node_problems, n
 from shardkv.observe.symptoms.pods import pod_of
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes, node_admin
+from shardkv.shardctrler.nodes.client import MAX_GROUPS, list_nodes, node_admin
 from shardkv.shardctrler.nodes.lines import doing_of
 from shardkv.shardctrler.nodes.names import describe_identities, on_host
 from shardkv.shardctrler.nodes.options import OPTIONS
@@ -362,7 +362,7 @@ def resume(timeout: float, output: str) -> None:
 
 @node.command("groups")
 @cluster_options("ok")
-@click.argument("count", type=click.IntRange(0, 100_000))
+@click.argument("count", type=click.IntRange(0, MAX_GROUPS))
 def groups(count: int, timeout: float, output: str) -> None:
     """Fix the number of groups at COUNT. With 0, it follows the slots again.
 

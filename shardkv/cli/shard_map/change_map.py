@@ -1,4 +1,4 @@
-"""The commands that change the shard map: `admin join`, `leave`, `move`, `split`, `merge` and `rebalance`."""
+"""The commands that change the shard map: `admin join`, `leave`, `move`, `split` and their like."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from click.core import ParameterSource
 
 from shardkv.admin.errors import INTERRUPTED, Failed, convert_errors
 from shardkv.admin.session import Session
+from shardkv.admin.shard_map.arranger import Arranger
+from shardkv.admin.shard_map.layouts import Assignment, Layout, Scattering
 from shardkv.admin.shard_map.map_changes import spread_after, submit_when_arrived
 from shardkv.admin.shard_map.map_wait import (
     WAIT_SECONDS,
@@ -48,7 +50,7 @@ from shardkv.observe.collecting.overview import AwaitedShards, Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Group, Shard
+from shardkv.shardctrler.shard_map import Change, Group, Shard
 from shardkv.wire.util.address import split_addresses
 
 wait_option = click.option(
@@ -75,7 +77,7 @@ force_option = click.option(
 
 
 def _change_map(
-    request: pb.AdminRequest | None,
+    request: pb.AdminRequest | Layout | None,
     timeout: float,
     output: str,
     wait: bool,
@@ -105,29 +107,28 @@ def _change_map(
     # This gets the new configuration's number, so that a later failure can say that the change was made.
     made: list[int] = []
     is_limited = click.get_current_context().get_parameter_source("wait_timeout") != ParameterSource.DEFAULT
-    if concerns is None and request is not None:
-        concerns = concerned_shards(request)
-    operation = request.WhichOneof("op") if request is not None else None
+    if isinstance(request, Layout):
+        concerns, may_cancel_moves = request.concerns, isinstance(request, Assignment | Scattering)
+    else:
+        concerns = concerns or (concerned_shards(request) if request is not None else None)
+        may_cancel_moves = request is not None and request.WhichOneof("op") not in ("split", "merge")
 
-    async def submit(session: Session) -> tuple[int, int]:
+    async def submit(session: Session) -> tuple[int, list[Change], float]:
+        """Return the resulting configuration, the changes, and the time at which their moves began."""
+
         async def wait_for(awaited: AwaitedShards, began_at: float) -> WaitOutcome:
             map_wait = MapWait(session, awaited, timeout, wait_timeout, is_limited, began_at)
             return await _wait_with_progress(map_wait, (), output)
 
-        return await submit_when_arrived(
-            session,
-            request,
-            timeout,
-            _print_warning,
-            wait or if_needed,
-            wait_for if wait else None,
-            wait_timeout,
+        waiting = wait_for if wait else None
+        if isinstance(request, Layout):
+            arranger = Arranger(session, timeout, _print_warning, waiting, wait_timeout)
+            num, changed = await arranger.arrange(request)
+            made.append(num)
+            return num, changed, arranger.moves_began_at
+        before, num = await submit_when_arrived(
+            session, request, timeout, _print_warning, wait or if_needed, waiting, wait_timeout
         )
-
-    async def run(session: Session) -> None:
-        may_cancel_moves = operation in ("join", "leave", "move", "rebalance")
-        outgoing = await find_outgoing(session) if wait and may_cancel_moves else ()
-        before, num = await submit(session)
         made.append(num)
         made_at = asyncio.get_running_loop().time()
         with Progress(output) as progress:
@@ -135,9 +136,13 @@ def _change_map(
             num = await spread_after(
                 session, request, num, timeout, seconds, progress.show, warn, _print_warning
             )
-        changed = await session.changes_between(before, num, timeout)
+        return num, await session.changes_between(before, num, timeout), made_at
+
+    async def run(session: Session) -> None:
+        outgoing = await find_outgoing(session) if wait and may_cancel_moves else ()
+        num, changed, made_at = await submit(session)
         if output == "json":
-            defer_json({"ok": True, "num": num, "changed": has_changed or num != before})
+            defer_json({"ok": True, "num": num, "changed": has_changed or bool(changed)})
             defer_json(changes_json(changed) | {"merges": merges_json(changed)})
         else:
             print_changes(changed)
@@ -395,7 +400,57 @@ def move(shard: int, gid: int, **options: Any) -> None:
 
 
 @click.command()
-@click.argument("shard", type=Number(0))
+@click.argument("gid", type=Number(0))
+@click.option("--prefix", help="The keys that begin with this.")
+@click.option("--start", help="The keys from this one on.")
+@click.option("--end", help="The keys below this one.")
+@escaped_option
+@dry_run_option
+@_change_options
+@handle_errors
+def assign(gid: int, prefix: str | None, start: str | None, end: str | None, **options: Any) -> None:
+    """Give a prefix or a range of keys to a group, and pin it there.
+
+    The command splits at both ends of the range, and moves the shards between them. It can be repeated, which
+    also finishes an interrupted run.
+
+    \b
+    Examples:
+      shardkv admin assign 2 --prefix orders/ --wait
+      shardkv admin assign 1 --start a --end m
+    """
+    bounds = [None if key is None else key_bytes(key) for key in (start, end, prefix)]
+    with convert_errors(ValueError, click.UsageError):
+        layout = Assignment(gid, *bounds)
+    _change_map(layout, **options)
+
+
+@click.command()
+@click.argument("keys", nargs=-1, required=True)
+@escaped_option
+@dry_run_option
+@_change_options
+@handle_errors
+def scatter(keys: tuple[str, ...], **options: Any) -> None:
+    """Split at several keys, and spread the pieces over the groups.
+
+    Each key begins a piece, and the last piece ends where its shard does. The groups get the pieces in turn,
+    beginning after the group that has the keys below the first one. The pieces end up unpinned, even if they
+    were pinned: the balancer may move or split them, but does not merge them.
+
+    The command can be repeated, which also finishes an interrupted run, or includes a new group.
+
+    \b
+    Example:
+      shardkv admin scatter user/25 user/50 user/75 --wait
+    """
+    with convert_errors(ValueError, click.UsageError):
+        layout = Scattering(map(key_bytes, keys))
+    _change_map(layout, **options)
+
+
+@click.command()
+@click.argument("shard", type=Number(0), nargs=-1, metavar="[SHARD]")
 @click.argument("key")
 @escaped_option
 @force_option
@@ -403,17 +458,26 @@ def move(shard: int, gid: int, **options: Any) -> None:
 @dry_run_option
 @_change_options
 @handle_errors
-def split(shard: int, key: str, force: bool, **options: Any) -> None:
+def split(shard: tuple[int, ...], key: str, force: bool, **options: Any) -> None:
     """Split a shard in two. The new shard begins at KEY.
+
+    Without SHARD, the command splits whichever shard has the key, and succeeds if one begins there already.
 
     A moving shard is split once it has arrived. Without --wait, the command waits for that only within
     --timeout, and then changes nothing.
 
     \b
     Example:
-      shardkv admin split 1 user/5000 --wait
+      shardkv admin split user/5000 --wait
     """
-    request = pb.AdminRequest(split=pb.SplitShard(shard=shard, key=key_bytes(key), force=force))
+    if len(shard) > 1:
+        raise click.UsageError("give one key: `shardkv admin scatter` splits at several")
+    if not shard:
+        with convert_errors(ValueError, click.UsageError):
+            layout = Layout((key_bytes(key),), force)
+        _change_map(layout, **options)
+        return
+    request = pb.AdminRequest(split=pb.SplitShard(shard=shard[0], key=key_bytes(key), force=force))
     try:
         _change_map(request, **options)
     except AdminRefused as error:

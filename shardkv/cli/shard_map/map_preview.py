@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import click
 
 from shardkv.admin.session import Session
+from shardkv.admin.shard_map.layouts import Layout
 from shardkv.admin.shard_map.preview import Preview, Size
 from shardkv.cli.shared.map_changes import changes_json, describe_move, describe_split, merges_json
 from shardkv.cli.shared.output import defer_json, print_line, print_table
@@ -27,7 +28,7 @@ dry_run_option = click.option(
 
 async def preview_change(
     session: Session,
-    request: pb.AdminRequest | None,
+    request: pb.AdminRequest | Layout | None,
     timeout: float,
     output: str,
     may_repeat: bool,

@@ -114,10 +114,21 @@ def _progress(copy: ObservedCopy, target: ShardStatus, source: ShardStatus | Non
     if not remaining:  # A percentage would stand still without an estimate, so the bytes show the progress.
         return Phrase(f"{text}, {format_size(copy.copied_bytes, 'MB')} copied", [phase, "bytes"])
     text += f", {copy.share.percent} % copied"
-    seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0
+    _, seconds = measure_migration(target, source)
     if not seconds:
         return Phrase(text, [phase, "percent"])
     return Phrase(f"{text}, about {seconds:,.0f} s left", [phase, "seconds"])
+
+
+def measure_migration(target: ShardStatus, source: ShardStatus | None) -> tuple[float | None, float | None]:
+    """Estimate the share of a migration that is copied, and the seconds left. None means unknown."""
+    if not target.copied_bytes:
+        return 0.0, None
+    remaining = _remaining_bytes(target, source)
+    if not remaining:
+        return None, None
+    seconds = remaining / target.bytes_per_second if target.bytes_per_second else None
+    return target.copied_bytes / (target.copied_bytes + remaining), seconds
 
 
 def _extrapolate(seconds: float, copied: float, left: float) -> float:
