@@ -186,22 +186,38 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
     # ---- Transactions, batches and snapshots
 
     @overload
-    def within(self, target: AsyncTransaction, /) -> AsyncNamespaceTransaction[KeyT, ValueT]: ...
+    def within(
+        self, target: AsyncTransaction | AsyncNamespaceTransaction[Any, Any], /
+    ) -> AsyncNamespaceTransaction[KeyT, ValueT]: ...
 
     @overload
-    def within(self, target: AsyncAtomic, /) -> AsyncNamespaceAtomic[KeyT, ValueT]: ...
+    def within(
+        self, target: AsyncAtomic | AsyncNamespaceAtomic[Any, Any], /
+    ) -> AsyncNamespaceAtomic[KeyT, ValueT]: ...
 
     @overload
-    def within(self, target: BatchBuilder, /) -> NamespaceBatch[KeyT, ValueT]: ...
+    def within(self, target: BatchBuilder | NamespaceBatch[Any, Any], /) -> NamespaceBatch[KeyT, ValueT]: ...
 
     @overload
-    def within(self, target: AsyncSnapshot, /) -> AsyncNamespaceSnapshot[KeyT, ValueT]: ...
+    def within(
+        self, target: AsyncSnapshot | AsyncNamespaceSnapshot[Any, Any], /
+    ) -> AsyncNamespaceSnapshot[KeyT, ValueT]: ...
 
     def within(self, target: object, /) -> object:
         """Return this namespace's view of the clerk's transaction, atomic builder, batch or snapshot.
 
         Any number of namespaces can take part in one: `users.within(tx).put("ada", user)`.
+
+        `target` may also be the view of an enclosing namespace, such as the result of `tenant.atomic()`. The
+        view of any other namespace raises TypeError.
         """
+        if isinstance(target, AsyncNamespaceSnapshot):
+            self._translator.check_is_inside(target._translator)
+            is_inside = target._is_inside and self._translator.encloses(target._translator)
+            return AsyncNamespaceSnapshot(target._snapshot, self._translator, is_inside=is_inside)
+        if isinstance(target, WriterView):
+            self._translator.check_is_inside(target._translator)
+            target = target._writer
         if isinstance(target, AsyncTransaction):
             return AsyncNamespaceTransaction(target, self._translator)
         if isinstance(target, AsyncAtomic):
@@ -210,11 +226,6 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
             return NamespaceBatch(target, self._translator)
         if isinstance(target, AsyncSnapshot):
             return AsyncNamespaceSnapshot(target, self._translator, is_inside=False)
-        if isinstance(target, AsyncNamespaceTransaction):
-            raise TypeError(
-                "within takes the clerk's transaction, not a namespace's view of it: to use several "
-                "namespaces, call the clerk's `transact` or `transactional`"
-            )
         raise TypeError(
             f"within takes a transaction, atomic builder, batch or snapshot of this clerk, not {target!r}"
         )

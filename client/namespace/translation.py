@@ -89,6 +89,19 @@ class Translator(Generic[KeyT, ValueT]):
         inner_codec = self.codec if codec is None else codec
         return Translator(self._as_key(full), inner_codec, self._partial_reads, (*self._outer, self))
 
+    def encloses(self, other: Translator[Any, Any]) -> bool:
+        """Whether each key of the other namespace is also in this one."""
+        return other._prefix.startswith(self._prefix)
+
+    def check_is_inside(self, outer: Translator[Any, Any]) -> None:
+        """Raise TypeError if a view of `outer` would reach beyond its prefix through this namespace."""
+        if not outer.encloses(self):
+            raise TypeError(
+                f"`within` got a view of the namespace {quoted(outer._prefix)}, which does not enclose "
+                f"{quoted(self._prefix)}: to use both, call the clerk's `transact`, `atomic`, `batch` or "
+                "`snapshot`, or that of a namespace around both"
+            )
+
     # ---- Arguments
 
     def full_key(self, key: Key) -> bytes:
@@ -367,6 +380,8 @@ Writer = AsyncTransactionBase | AtomicBuilder | BatchBuilder
 
 class WriterView:
     """The common base of a namespace's views of a transaction, an atomic builder and a batch."""
+
+    _translator: Translator[Any, Any]
 
     @property
     @abstractmethod

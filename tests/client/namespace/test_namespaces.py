@@ -37,15 +37,6 @@ LOW, HIGH = b"\x01", b"\xfe"  # In the simulator, these prefixes lie in differen
 
 
 @against_one_group
-async def test_the_error_for_a_view_inside_another_namespace_names_the_clerks_methods(group, clerk) -> None:
-    async def function(tx):
-        clerk.namespace("other/").within(tx)
-
-    with pytest.raises(TypeError, match="call the clerk's `transact`"):
-        await clerk.namespace("n/").transact(function)
-
-
-@against_one_group
 async def test_expecting_none_advises_expect_absent_unless_the_codec_can_store_it(group, clerk) -> None:
     for view in (clerk, clerk.namespace("n/"), clerk.namespace("n/", codec=TEXT)):
         with pytest.raises(TypeError, match="expect_absent"):
@@ -443,3 +434,52 @@ async def test_a_tenants_records_jobs_and_registrations_stay_apart(world: World)
         assert job.payload == {"total": 30}
         assert [pair async for pair in orders.scan()] == [(like_a_job, 30)]
         assert [pair async for pair in hosts.scan()] == [("a", "h:80")]
+
+
+@against_one_group
+async def test_inner_namespaces_share_the_writes_of_their_tenant(group, clerk) -> None:
+    tenant = clerk.namespace("t/")
+    users, emails = tenant.namespace("users/", codec=JSON), clerk.namespace(b"t/emails/", codec=TEXT)
+
+    async def write(view, name):
+        users.within(view).put(name, [name])
+        emails.within(view).put(name, name)
+
+    await tenant.transact(write, "a")
+    atomic = tenant.atomic()
+    await write(atomic, "b")
+    assert await tenant.count() == 2 and await atomic.commit()
+    async with tenant.batch() as batch:
+        await write(batch, "c")
+    assert await users.multi_get(["a", "b", "c"]) == {"a": ["a"], "b": ["b"], "c": ["c"]}
+    assert await emails.count() == 3 and await clerk.count() == 6
+
+
+@against_one_group
+async def test_a_view_refuses_a_namespace_that_reaches_beyond_it(group, clerk) -> None:
+    tenant = clerk.namespace("t/")
+
+    async def refuse(view):
+        for prefix in ("", "t", "t0", "u/t/"):
+            with pytest.raises(TypeError, match=r"does not enclose.*call the clerk's `transact`"):
+                clerk.namespace(prefix).within(view)
+
+    await tenant.transact(refuse)
+    async with tenant.batch() as batch:
+        await refuse(batch)
+    atomic = tenant.atomic()
+    await refuse(atomic)
+    atomic.close()
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_an_inner_namespace_reads_only_its_own_keys_in_a_snapshot_of_its_tenant(world: World) -> None:
+    tenant = world.clerk().namespace("t/")
+    users = tenant.namespace("u/", codec=JSON)
+    await tenant.atomic().put("a", "x").put("u/a", "1").put("u/b", "2").put("z", "x").commit()
+    async with tenant.snapshot() as whole, users.snapshot("b") as part:
+        await users.delete("a")
+        assert [pair async for pair in users.within(whole).scan()] == [("a", 1), ("b", 2)]
+        assert await users.within(whole).count() == 2 and await users.within(part).count() == 1
+        with pytest.raises(TypeError, match="does not enclose"):
+            tenant.within(part)
