@@ -8,10 +8,11 @@ pydantic is optional, and is imported only when such a codec is created.
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Hashable
+from collections import ChainMap, Counter
+from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from functools import cached_property
+from inspect import currentframe
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
@@ -87,7 +88,11 @@ class TypedJson(Generic[V]):
         _require_pydantic()
         from pydantic import TypeAdapter
 
-        self._adapter: TypeAdapter[V] = TypeAdapter(value_type)
+        adapter: TypeAdapter[V] = TypeAdapter(value_type)
+        if adapter.pydantic_complete:
+            self._adapter = adapter
+        else:
+            self._names_of_caller = _names_of_caller()
         self._type = value_type
         self._type_name = value_type.__name__ if isinstance(value_type, type) else repr(value_type)
 
@@ -223,6 +228,19 @@ class TypedJson(Generic[V]):
         return self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
 
     @cached_property
+    def _adapter(self) -> TypeAdapter[V]:
+        """Resolve the type's forward references at the first use. Raises NameError for an undefined one.
+
+        The caller's names are the last resort, because its variables would hide those of the type's own module.
+        """
+        from pydantic import TypeAdapter
+
+        adapter: TypeAdapter[V] = TypeAdapter(self._type)
+        adapter.rebuild(raise_errors=False, _types_namespace={})
+        adapter.rebuild(_types_namespace=self._names_of_caller)  # This does nothing if the adapter is complete.
+        return adapter
+
+    @cached_property
     def _schema(self) -> TypeSchema:
         """It is read at the first use, when the type's forward references are defined."""
         return TypeSchema(self._adapter.core_schema)
@@ -287,6 +305,15 @@ def kind_of(codec: object) -> Hashable:
             hash(codec._type)
             return (codec._type,)
     return id(codec)
+
+
+def _names_of_caller() -> Mapping[str, Any]:
+    """Return the names of the code that creates a `TypedJson`, including the globals that it defines later."""
+    frame = currentframe()
+    # `TypedJson[T](...)` adds a frame of `typing`.
+    while frame is not None and frame.f_globals.get("__name__") in (__name__, "typing"):
+        frame = frame.f_back
+    return {} if frame is None else ChainMap(dict(frame.f_locals), frame.f_globals)
 
 
 def _missing_keys(document: Any, other: Any) -> Counter[str]:

@@ -396,3 +396,38 @@ def test_a_model_with_aliases_is_stored_inside_a_deque_or_a_wrap_validator() -> 
 
 def test_the_annotations_of_the_codec_can_be_evaluated():
     assert get_type_hints(TypedJson.encode)["return"] is bytes
+
+
+LATER_PARTS = TypedJson(list["LaterPart"])
+
+
+@dataclass
+class LaterPart:
+    made_on: "date"  # noqa: UP037
+
+
+def test_forward_references_are_resolved_where_the_codec_is_created():
+    @dataclass
+    class Line:
+        count: int
+
+    @dataclass
+    class Order:
+        lines: "list[Line]"  # noqa: UP037
+
+    for codec, value in [
+        (TypedJson(Order), Order([Line(1)])),
+        (TypedJson(list["Line"]), [Line(1)]),
+        (TypedJson[list[Line]](list["Line"]), [Line(1)]),
+        (LATER_PARTS, [LaterPart(date(2000, 1, 1))]),
+    ]:
+        assert codec.decode(codec.encode(value)) == value
+    with pytest.raises(NameError, match="Undefined"):
+        TypedJson(list["Undefined"]).encode([])  # noqa: F821
+
+
+def test_a_variable_of_the_caller_does_not_hide_a_name_in_an_annotation():
+    def decode(date):
+        return TypedJson(LaterPart).decode(json.dumps({"made_on": date}).encode())
+
+    assert decode("2000-01-01") == LaterPart(date(2000, 1, 1))
