@@ -62,6 +62,7 @@ class _Changes(NamedTuple):
 
     keys: int
     size: int
+    restore_generation: int = 0  # The other two do not count the writes of a restore.
 
 
 @dataclass(slots=True)
@@ -83,7 +84,8 @@ class _Scan:
 
     def is_outdated(self, now: _Changes) -> bool:
         return (
-            abs(now.keys - self.changes.keys) > MAX_CHANGED_FRACTION * self.keys
+            now.restore_generation != self.changes.restore_generation
+            or abs(now.keys - self.changes.keys) > MAX_CHANGED_FRACTION * self.keys
             or abs(now.size - self.changes.size) > MAX_CHANGED_FRACTION * self.size
         )
 
@@ -164,7 +166,9 @@ class ShardSizes:
         return descriptor.epoch, layout.data_range(descriptor.start, descriptor.end)
 
     def _is_current(self, scan: _Scan) -> bool:
-        """Whether the shard has not been moved, split or merged since the scan began."""
+        """Whether the shard has not been moved, split, merged or restored since the scan began."""
+        if scan.changes.restore_generation != self._restore_generation(scan.shard):
+            return False
         return self._served(scan.shard) == (scan.epoch, scan.span) or self._is_outgoing(scan)
 
     def _is_outgoing(self, scan: _Scan) -> bool:
@@ -181,12 +185,15 @@ class ShardSizes:
         self._complete = {shard: scan for shard, scan in self._complete.items() if self._is_current(scan)}
         self._interim = {shard: size for shard, size in self._interim.items() if self._served(shard)}
 
+    def _restore_generation(self, shard: int) -> int:
+        descriptor = self._machine.ownership.descriptors.get(shard)
+        return 0 if descriptor is None else descriptor.restore_generation
+
     def _changes(self, shard: int) -> _Changes:
         deleted = self._deleted.get(shard, _Changes(0, 0))
         load = self._machine.loads.get(shard)
-        if load is None:
-            return deleted
-        return _Changes(load.writes + deleted.keys, load.bytes_in + deleted.size)
+        writes, bytes_in = (0, 0) if load is None else (load.writes, load.bytes_in)
+        return _Changes(writes + deleted.keys, bytes_in + deleted.size, self._restore_generation(shard))
 
     def _list_spans(self) -> None:
         shards = self._machine.ownership.descriptors

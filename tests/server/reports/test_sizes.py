@@ -15,6 +15,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state.values import value_in
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, parse_reply
+from tests.backup.restoring import NEW, restore
 from tests.sim.world import World, in_world
 
 
@@ -275,5 +276,24 @@ def test_a_light_load_keeps_repeated_scans_slow_but_not_those_for_an_outdated_si
         assert (await put_lightly(2)).keys == 150
         await clerk.put("one more", "1")
         assert (await watch(measured, int(sizes.SETTLE_SECONDS) + 1))[1:] == (151, False, False)
+
+    scenario()
+
+
+@pytest.mark.parametrize("idle_seconds", [0, 3 * sizes.SETTLE_SECONDS])
+def test_a_restore_replaces_the_size_of_the_empty_shard(idle_seconds) -> None:
+    @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+    async def scenario(world: World) -> None:
+        measured = (await world.leader(1)).group._sizes
+        measured.start(lambda: True)
+        assert await watch(measured, 1) == sizes.ShardSize(0, 0)
+        await asyncio.sleep(2 * sizes.IDLE_SECONDS)
+        await restore(world)
+        await asyncio.sleep(idle_seconds)
+        exact = sizes.ShardSize(sum(len(key) + len(value) for key, value in NEW), len(NEW))
+        assert measured.scanned_bytes(1) == (exact.size if idle_seconds else None)
+        assert measured.all() == ({1: exact} if idle_seconds else {})
+        assert await watch(measured, 1) == exact
+        await measured.stop()
 
     scenario()
