@@ -121,6 +121,27 @@ def test_a_group_that_holds_back_the_latest_time_is_reported(lag_ms):
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize(
+    ("lag_ms", "gap_gid", "limiting_gid"),
+    [(5, None, None), (MAX_ROUND_MS + 1, None, 2), (-MAX_ROUND_MS - 1, None, 1), (5, 1, 1), (5, 2, 2)],
+)
+def test_a_group_that_has_joined_after_the_backup_may_lag_like_any_other(lag_ms, gap_gid, limiting_gid):
+    async def scenario():
+        store, one, joined = InMemory(), Log(1), Log(2)
+        await made(store, one)
+        end_ms = max(puts(one, "a", 20), puts(joined, "x", 20)) + 2 * MAX_ROUND_MS
+        names = {
+            1: await one.archive(store, time_ms=end_ms),
+            2: await joined.archive(store, time_ms=end_ms - lag_ms),
+        }
+        if gap_gid:
+            await store.delete(names[gap_gid][2])
+        _, warned = await latest(store)
+        assert f"the log of group {limiting_gid} has a gap" in warned if limiting_gid else not warned
+
+    asyncio.run(scenario())
+
+
 def test_the_latest_time_comes_from_the_newest_backup_that_reaches_it():
     async def scenario():
         store, cluster = InMemory(), Cluster(single_group_log())

@@ -117,8 +117,15 @@ class RecoveryWindows:
 
     async def _max_end_ms(self, manifest: Manifest) -> int:
         """An upper bound of the window's end, from the watermarks alone. Raises BackupError."""
-        remaining = [ends[-1] for ends in (await self.groups_after(manifest)).values() if not has_left(ends)]
-        return min((end.watermark.covered_ms for end in remaining if end.watermark), default=MAX_TIME_MS)
+        return min(await self.covered_times_ms(manifest), default=MAX_TIME_MS)
+
+    async def covered_times_ms(self, manifest: Manifest) -> list[int]:
+        """The times that the watermarks of all remaining groups cover, even of those that the backup lacks."""
+        groups = await self.groups_after(manifest)
+        if groups_in(manifest).isdisjoint(groups):
+            return []  # The archive is of another cluster with the same name.
+        remaining = [ends[-1] for ends in groups.values() if not has_left(ends)]
+        return [end.watermark.covered_ms for end in remaining if end.watermark]
 
     async def end_ms(self, manifest: Manifest) -> int | None:
         """The window's end in ms, or None if the archive does not go past the backup. Raises BackupError."""

@@ -163,7 +163,7 @@ async def _latest_point(
         warn(str(error))
     # Each group's watermark says up to which time its log is archived, even beyond a gap. So if all of them are
     # later than the restorable time, a gap has ended the window.
-    ends = await windows.watermark_times_ms(latest.manifest)
+    ends = await windows.covered_times_ms(latest.manifest)
     has_gap = min(ends, default=0) > latest.time_ms
     has_lagging_group = max(ends, default=0) > latest.time_ms + MAX_ROUND_MS
     if has_gap or has_lagging_group:
