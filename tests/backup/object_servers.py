@@ -32,6 +32,9 @@ class Bucket(BaseHTTPRequestHandler):
             status, code = self.errors.pop(0)
             self._answer(status, f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode())
             return
+        if self.headers["If-None-Match"] and urlsplit(self.path).path in self.kept:
+            self._answer(412)
+            return
         self.kept[urlsplit(self.path).path] = data
         self._answer(200)
 

@@ -9,15 +9,21 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable
 
-from shardkv.backup.stores.store import Store, StoreFull
+from shardkv.backup.manifest import BackupError
+from shardkv.backup.stores.store import STORE_ADVICE, Store, StoreFull
 
 RESERVE_NAME = "shardkv-reserve"
 RESERVE_BYTES = 64 << 10  # This suffices for a few small files and their directory.
 
 
 async def write_reserve(store: Store) -> None:
-    """Raises BackupError."""
-    await store.plain.put_new(RESERVE_NAME, os.urandom(RESERVE_BYTES))  # No store can compress these bytes.
+    """Write the reserve, and check the conditional writes on which the locks rely. Raises BackupError."""
+    data = os.urandom(RESERVE_BYTES)  # No store can compress these bytes.
+    if await store.plain.put_new(RESERVE_NAME, data) and await store.plain.put_new(RESERVE_NAME, data):
+        raise BackupError(
+            f"{store.url}: the store ignores the condition of a write, so a deletion could damage other "
+            f"backups. {STORE_ADVICE}"
+        )
 
 
 async def write_with_reserve[T](store: Store, write: Callable[[], Awaitable[T]]) -> T:

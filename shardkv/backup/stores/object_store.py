@@ -30,7 +30,14 @@ from obstore.store import S3Store
 
 from shardkv.backup.manifest import BackupError, Damaged, Missing
 from shardkv.backup.stores.aws_config import find_credentials, find_endpoint, find_region
-from shardkv.backup.stores.store import MAX_OBJECT_BYTES, ObjectInfo, Store, StoreFull, is_backup_object
+from shardkv.backup.stores.store import (
+    MAX_OBJECT_BYTES,
+    STORE_ADVICE,
+    ObjectInfo,
+    Store,
+    StoreFull,
+    is_backup_object,
+)
 from shardkv.wire.util.address import without_credentials
 
 T = TypeVar("T")
@@ -46,6 +53,7 @@ MISSING = (NotFoundError, FileNotFoundError)  # obstore may raise either.
 EXISTS = (AlreadyExistsError, PreconditionError, FileExistsError)
 # A retry would not help with these errors.
 PERMANENT_ERROR = re.compile(r"status code: 4\d\d|InvalidCertificate")
+NOT_IMPLEMENTED = re.compile(r"status code: 501\b")  # Unlike the other statuses 5xx, this one is permanent.
 # S3 has no standard error for a full bucket. These cover HTTP's Insufficient Storage, and exceeded quotas.
 STORE_FULL = re.compile(r"status code: 507\b|<Code>\w*(QuotaExceeded|StorageFull)")
 # Replies by which a store asks for a retry, mostly with a 4xx status. obstore has no attribute for either code.
@@ -265,6 +273,8 @@ class ObjectStore(Store):
                 message = f"{self.url}: {name} was {what}: {cause_of(error)}"
                 if STORE_FULL.search(str(error)):
                     raise StoreFull(message) from None
+                if NOT_IMPLEMENTED.search(str(error)):
+                    raise BackupError(f"{message}. The store lacks a feature. {STORE_ADVICE}") from None
                 if CHECKSUM_REQUIRED.search(str(error)) and not is_requested:
                     raise ChecksumRequired(message) from None
                 is_transient = is_requested or (

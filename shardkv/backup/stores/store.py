@@ -61,6 +61,8 @@ try:
 except ImportError:
     fastest_zlib = zlib
 
+# The remedy for an S3 store that lacks a feature.
+STORE_ADVICE = "Use a store that supports conditional writes (If-None-Match), or a directory"
 # All objects are in these directories, apart from the key's id and the reserve.
 TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive", "accounts", "holds", "corrupt")
 # A shared bucket may have other objects in these directories, so the names that get deleted have strict forms.
