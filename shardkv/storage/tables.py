@@ -39,7 +39,7 @@ from shardkv.storage.database import (
     read_current,
     rocks_options,
 )
-from shardkv.storage.engine import ViewGone
+from shardkv.storage.engine import BatchSize, ViewGone, in_batches
 from shardkv.wire.util.os_errors import ADVICE
 
 log = logging.getLogger(__name__)
@@ -93,14 +93,35 @@ def tables_in(database: Rdict, start: bytes, end: bytes) -> set[str]:
     }
 
 
+class _BoundedIterator:
+    """An iterator that keeps its upper bound alive. rocksdict 0.3.29 gives RocksDB only a pointer into it."""
+
+    __slots__ = ("_end", "_iterator")
+
+    def __init__(self, iterator: Any, end: bytes | None) -> None:
+        self._iterator, self._end = iterator, end
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._iterator, name)
+
+
 def open_iterator(
     database: Rdict, end: bytes | None = None, max_tombstones: int = 0, fills_cache: bool = True
 ) -> Any:
     """An iterator that stops before `end`, or after so many consecutive tombstones. 0 means no limit."""
-    return database.iter(iterator_options(end, max_tombstones, fills_cache))
+    return _BoundedIterator(database.iter(_iterator_options(end, max_tombstones, fills_cache)), end)
 
 
-def iterator_options(end: bytes | None, max_tombstones: int, fills_cache: bool = True) -> ReadOptions:
+def unchecked_key_batches(
+    database: Rdict, start: bytes, end: bytes, max_tombstones: int, size: BatchSize
+) -> Iterator[list[bytes]]:
+    """The keys in [start, end), from rocksdict's fast iterator, which treats an error like the end."""
+    # As a generator, this function keeps `end` alive for as long as the iterator.
+    yield from in_batches(database.keys(from_key=start, read_opt=_iterator_options(end, max_tombstones)), size)
+
+
+def _iterator_options(end: bytes | None, max_tombstones: int, fills_cache: bool = True) -> ReadOptions:
+    """`end` must outlive each iterator that has these options."""
     read_options = ReadOptions()
     read_options.set_verify_checksums(True)
     read_options.set_readahead_size(READ_AHEAD_BYTES)

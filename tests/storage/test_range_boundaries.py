@@ -21,6 +21,7 @@ from shardkv.storage.tables import (
     read_to_end,
     size_of_tables,
     tables_in,
+    unchecked_key_batches,
     verify_range,
 )
 from tests.storage.rocks_files import META, filled, flip, reopened_after, table_of
@@ -97,6 +98,21 @@ def test_a_backward_read_covers_its_range_and_returns_its_lowest_key(database):
         iterator = open_iterator(database, end)
         iterator.seek_to_last()
         assert drain(read_back(iterator, start)) == (pairs[::-1], lowest)
+
+
+def test_an_iterator_keeps_a_bound_that_its_caller_drops(database):
+    def bound(first):
+        return first + bytes(100)
+
+    iterator = open_iterator(database, bound(b"e"))
+    reusing_its_memory = [bound(b"a") for _ in range(1000)]
+    iterator.seek(LOWEST_KEY)
+    assert list(read_keys_to_end(iterator)) == KEYS[:-1]
+
+    batches = unchecked_key_batches(database, LOWEST_KEY, bound(b"e"), 0, lambda: 1)
+    first = next(batches)
+    reusing_its_memory += [bound(b"a") for _ in range(1000)]
+    assert [first, *batches] == [[key] for key in KEYS[:-1]]
 
 
 def test_a_view_divides_its_keys_at_any_bound_and_hides_the_applied_index(database):
