@@ -1,7 +1,7 @@
 // Creates a client of shardkv's gRPC service. For TLS, set SHARDKV_TLS_CA, SHARDKV_TLS_KEY and SHARDKV_TLS_CERT.
 import { readFileSync } from "node:fs";
 import { isIPv4 } from "node:net";
-import { checkServerIdentity } from "node:tls";
+import { checkServerIdentity, createSecureContext } from "node:tls";
 import grpc from "@grpc/grpc-js";
 import { loadSync } from "@grpc/proto-loader";
 
@@ -67,5 +67,8 @@ function credentialsFor(hosts) {
     return errors.includes(undefined) ? undefined : errors[0];
   };
   const verification = hosts ? { checkServerIdentity: checkAnyHost } : {};
-  return grpc.credentials.createSsl(...files.map((file) => readFileSync(file)), verification);
+  const [ca, key, cert] = files.map((file) => readFileSync(file));
+  // By default, Node.js ends a chain only at a root, but the cluster's CA may be an intermediate one.
+  const context = createSecureContext({ ca, key, cert, allowPartialTrustChain: true });
+  return grpc.credentials.createFromSecureContext(context, verification);
 }

@@ -19,6 +19,7 @@ from shardkv.process.certificates import Authority
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.security.auth import NodeName
 from tests.gateway.silent_proxy import SilentProxy
+from tests.wire.own_ca import new_ca, new_leaf, new_user, write_files
 
 pytestmark = [
     pytest.mark.processes,
@@ -119,10 +120,9 @@ def test_a_list_of_names_is_rejected(node, replica):
 
 
 @contextmanager
-def tls_server(authority, directory, host):
-    """A server on 127.0.0.1 with a certificate for `host`, which replies to `Get` with an empty message."""
-    authority.for_process(NodeName("shardkv", None, None), [host], directory / "node")
-    pair = [(directory / f"node.{kind}").read_bytes() for kind in ("key", "pem")]
+def tls_server(key, certificate):
+    """A server on 127.0.0.1 with these files, which replies to `Get` with an empty message."""
+    pair = key.read_bytes(), certificate.read_bytes()
     methods = {"Get": grpc.unary_unary_rpc_method_handler(lambda request, context: b"")}
     with ThreadPoolExecutor(1) as pool:
         server = grpc.server(pool, [grpc.method_handlers_generic_handler("shardkv.shardkv.KV", methods)])
@@ -154,10 +154,24 @@ def test_tls_accepts_exactly_our_certificates_for_the_given_hosts(
     signer = ours if is_our_ca else Authority(tmp_path / "other")
     names = {"CA": "ca.pem", "KEY": "app.key", "CERT": "app.pem"}
     variables = {f"SHARDKV_TLS_{kind}": str(tmp_path / name) for kind, name in names.items()}
-    with tls_server(signer, tmp_path, certified_host) as port, socket.socket() as dead_node:
+    signer.for_process(NodeName("shardkv", None, None), [certified_host], tmp_path / "node")
+    with tls_server(tmp_path / "node.key", tmp_path / "node.pem") as port, socket.socket() as dead_node:
         dead_node.bind(("127.0.0.2", 0))  # It does not listen, so it rejects connections.
         done = node(GET, target.format(up=port, down=dead_node.getsockname()[1]), **variables)
     if error is None:
         assert done.returncode == 0, done.stderr
     else:
         assert done.returncode != 0 and error in done.stderr
+
+
+@pytest.mark.parametrize("is_our_ca", [True, False])
+def test_tls_trusts_an_intermediate_ca_but_not_its_sibling(node, tmp_path, is_our_ca):
+    root = new_ca("company")
+    ours = new_ca("ours", root)
+    signer = ours if is_our_ca else new_ca("sibling", root)
+    server = write_files(tmp_path / "node", [new_leaf(signer), signer], [signer])
+    client = write_files(tmp_path / "app", [new_user(ours, "app")], [ours])
+    variables = {f"SHARDKV_TLS_{kind.upper()}": str(path) for kind, path in client.files().items()}
+    with tls_server(server.key, server.cert) as port:
+        done = node(GET, f"127.0.0.1:{port}", **variables)
+    assert done.returncode == 0 if is_our_ca else "UNAVAILABLE" in done.stderr, done.stderr

@@ -143,7 +143,6 @@ def test_the_redis_proxy_serves_with_the_intermediate_ca_on_both_sides(cluster):
     def write(trusted):
         url = f"rediss://root:{cluster.token}@127.0.0.1:{cluster.proxy_port}/0"
         url += f"?ssl_ca_certs={cluster.admin(OURS, trusted).ca}"
-        url += "&ssl_include_verify_flags=VERIFY_X509_PARTIAL_CHAIN"
         url += "&ssl_exclude_verify_flags=VERIFY_X509_STRICT"  # These certificates lack key identifiers.
         with redis.Redis.from_url(url) as client:
             return client.set("key", "value")
