@@ -553,6 +553,11 @@ def _reset_after_fork() -> None:
 forks.in_child(_reset_after_fork)
 
 
+def core_of(clerk: Driver) -> ClerkCore:
+    """Return the core of a clerk, which may be closed."""
+    return clerk._core
+
+
 def background_loop() -> asyncio.AbstractEventLoop:
     """Return the event loop of the blocking clerks, and start it if necessary. Raises as `check_caller` does.
 

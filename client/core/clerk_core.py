@@ -245,10 +245,14 @@ class ClerkCore:
             counts[gid] = counts.get(gid, 0) + completed
         return counts
 
+    @property
+    def cached_map(self) -> Config:
+        assert self._router.config is not None, "an operation must have loaded the shard map"
+        return self._router.config
+
     async def cached_shards(self) -> Sequence[Shard]:
         """Return the shards in key order. Later changes do not modify them, so any thread may read them."""
-        assert self._router.config is not None, "an operation must have loaded the shard map"
-        return self._router.config.in_order
+        return self.cached_map.in_order
 
     async def ping_controllers(self, timeout: float) -> None:
         """Send the controllers a request that every user may send.

@@ -15,6 +15,10 @@ Keys are not deleted between tests if the cluster has TLS or a group is down. To
 it in a class, module or session fixture that takes `shardkv_cluster`. The data stays while that fixture is
 active, but a test that uses `shardkv_clerk` or `shardkv_async_clerk` still begins without keys.
 
+Each test also begins with the same groups, boundaries and owners in the shard map, although the shards' numbers
+may differ. A group that has joined during a test leaves again. The map stays as it is if the cluster has TLS or
+a group is down, and while such a fixture is active.
+
 During a test, subprocesses find the test cluster too, and the credentials for any other cluster are unset.
 `shardkv_async_clerk` works with pytest-asyncio, AnyIO or `asyncio.run`.
 
@@ -24,13 +28,14 @@ built-in one. The fixtures never delete keys in a cluster that its object has no
 
 By default, a cluster has one controller and one group of one replica, with its data in memory. It starts in
 about a second. To test failures, use its methods `kill_leader`, `pause_leader`, `restart_leader` and
-`move_shard`. A leader that a test has killed is restarted before the next test. A group of one replica is down
-while its leader is; with `replicas=3`, it elects another.
+`move_shard`. The first three take a group or a key: `kill_leader(key="user/1")`. A leader that a test has
+killed is restarted before the next test. A group of one replica is down while its leader is; with `replicas=3`,
+it elects another.
 
 If the test process ends without stopping its cluster, even by SIGKILL, the servers are killed and the temporary
 directory is deleted. Only a cluster that was started with `up` instead of `with` outlives a normal exit.
 
-It may import `admin/`, `client/`, `local/`, `process/` and `wire/`.
+It may import `admin/`, `client/`, `local/`, `process/`, `shardctrler/` and `wire/`.
 """
 
 from shardkv.testing.cluster import SHARDKV as SHARDKV

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import json
 import os
 import shutil
 import signal
@@ -11,8 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from base64 import b64decode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib.util import find_spec
@@ -29,6 +27,8 @@ if TYPE_CHECKING:
     from shardkv.local.cluster import Cluster
     from shardkv.local.processes import Process
     from shardkv.local.watchdog import Watchdog
+    from shardkv.shardctrler.shard_map import Config
+    from shardkv.testing.initial_map import InitialMap
 
 SHARDKV = [sys.executable, "-P", "-m", "shardkv.cli.main"]
 # The timeout of a command. It exceeds the 600 s after which --wait gives up without progress.
@@ -55,6 +55,7 @@ class ThrowawayCluster:
 
     _started_in: Path | None = None  # The directory in which this object has created a cluster.
     _killed: tuple[str, ...] = ()  # The addresses of the leaders that `kill_leader` has left down.
+    _seen_map: Config | None = None  # The shard map as of the last `_use_clerk`.
     _temporary: Path | None = None  # The directory that this object has made. A user may choose another.
     _watchdog: Watchdog | None = None
     _is_entered = False  # Whether a `with` block owns the cluster.
@@ -206,7 +207,7 @@ class ThrowawayCluster:
         return AsyncShardClerk(self.controllers, timeout=timeout)
 
     def admin(self, timeout: float = 30.0) -> ShardAdmin:
-        """A new blocking admin, which logs in as the operator. Later tests see its changes of the map."""
+        """A new blocking admin, which logs in as the operator."""
         from shardkv.admin.api.blocking_admin import ShardAdmin
 
         return ShardAdmin(self.controllers, timeout, **self._credentials_of_operator())
@@ -227,25 +228,40 @@ class ThrowawayCluster:
 
     def clear(self) -> None:
         """Delete every key."""
+        self._use_clerk(lambda clerk: clerk.delete_range(None, None))
+
+    def _use_clerk(self, call: Callable[[ShardClerk], object]) -> None:
+        """Make a call with a new clerk, and keep the shard map that it has loaded anyway."""
         from shardkv.client import PermissionDenied, ShardClerk
+        from shardkv.client._sync.driver import core_of
 
         try:
             with self.clerk() as clerk:
-                clerk.delete_range(None, None)
+                call(clerk)
         except PermissionDenied:  # A test has enabled access control.
             with ShardClerk(self.controllers, timeout=30.0, login=self.operator) as clerk:
-                clerk.delete_range(None, None)
+                call(clerk)
+        self._seen_map = core_of(clerk).cached_map
 
     # ---- Failures
 
-    def leader(self, gid: int = 1) -> Process:
-        """Wait until a group has a leader, and return its process. Group 0 is the controllers.
+    def leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> Process:
+        """Wait until a group has a leader, and return its process.
+
+        The group is `gid`, or the one that has `key`, or else group 1. Group 0 is the controllers.
 
         Raises ValueError if there is no such group, and ClusterFailed if it elects no leader.
         """
         from shardkv.client._sync.driver import background_loop
         from shardkv.client.core.runtime.waiting import LoopCall
 
+        if key is not None:
+            if gid is not None:
+                raise ValueError("give either a group or a key, not both")
+            with self.admin() as admin:
+                gid = admin.query().shard_for(key).gid
+        elif gid is None:
+            gid = 1
         if gid and gid not in self.cluster().gids():
             raise ValueError(f"the cluster has no group {gid!r}")
         deadline = time.monotonic() + ELECTION_SECONDS
@@ -275,22 +291,22 @@ class ThrowawayCluster:
         leader = leader_among(statuses)
         return None if leader is None else replicas[statuses.index(leader)]
 
-    def kill_leader(self, gid: int = 1) -> Process:
-        """Kill a group's leader with SIGKILL, and return its process. `up` starts it again."""
-        leader = self.leader(gid)
+    def kill_leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> Process:
+        """Kill the process that `leader` returns with SIGKILL, and return it. `up` starts it again."""
+        leader = self.leader(gid, key=key)
         self.cluster().kill(leader)
         self._killed += (leader.address,)
         return leader
 
-    def restart_leader(self, gid: int = 1) -> None:
+    def restart_leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> None:
         """Kill a group's leader, start it again with its data, and wait until the group has a leader."""
-        self.kill_leader(gid)
+        self.kill_leader(gid, key=key)
         self._restart_killed(self._killed[-1:])
 
     @contextmanager
-    def pause_leader(self, gid: int = 1) -> Iterator[Process]:
+    def pause_leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> Iterator[Process]:
         """Suspend a group's leader during a `with` block. Its connections stay open, but it does not reply."""
-        leader = self.leader(gid)
+        leader = self.leader(gid, key=key)
         os.kill(leader.pid, signal.SIGSTOP)
         try:
             yield leader
@@ -301,28 +317,23 @@ class ThrowawayCluster:
     def move_shard(self, key: str | bytes, gid: int | None = None) -> int:
         """Move the shard of `key` to a group, wait until it serves there, and return the group's number.
 
-        By default, the shard moves to any other group. If there is none, a second group is started first, and
-        also takes over some other shards.
+        By default, the shard moves to any other group. If there is none, a second group joins first, and also
+        takes over some other shards.
         """
-        from shardkv.client.core.requests import to_bytes
-
-        def start_of(shard: dict[str, Any]) -> bytes:
-            start = shard["start"]
-            return start.encode() if isinstance(start, str) else b64decode(start["base64"])
-
-        config = json.loads(self.run("admin", "query", "-o", "json"))
-        shard = [each for each in config["shards"] if start_of(each) <= to_bytes(key)][-1]
-        others, cluster = [int(each) for each in config["groups"] if int(each) != shard["gid"]], self.cluster()
-        if cluster.gids() == [1] and gid in (None, 2):
+        with self.admin() as admin:
+            shard_map = admin.query()
+        shard, cluster = shard_map.shard_for(key), self.cluster()
+        if gid is None:
+            gid = next((each for each in (*shard_map.groups, *cluster.gids()) if each != shard.gid), 2)
+        if cluster.gids() == [1] and gid == 2:
             size = ["--groups", "2", "--replicas", str(len(cluster.addresses("group", 1)))]
             self.run("up", "--data", str(self.directory), "--detach", "--port", "0", *size)
-            return self.move_shard(key, 2)
-        if gid is None:
-            if not others:
-                raise ClusterFailed("the shard cannot move, because all other groups have left the cluster")
-            gid = others[0]
-        if gid != shard["gid"]:
-            self.run("admin", "move", str(shard["id"]), str(gid), "--wait")
+            return self.move_shard(key, gid)
+        if gid in cluster.gids() and gid not in shard_map.groups:  # It has left, perhaps after an earlier test.
+            self.run("admin", "join", str(gid), ",".join(cluster.addresses("group", gid)), "--wait")
+            return self.move_shard(key, gid)
+        if gid != shard.gid:
+            self.run("admin", "move", str(shard.id), str(gid), "--wait")
         return gid
 
     def _restart_killed(self, addresses: tuple[str, ...]) -> None:
@@ -353,3 +364,19 @@ def has_started(cluster: ThrowawayCluster) -> bool:
 def restart_killed_leaders(cluster: ThrowawayCluster) -> None:
     """Start all leaders that `kill_leader` has left down."""
     cluster._restart_killed(cluster._killed)
+
+
+def remember_map(cluster: ThrowawayCluster) -> InitialMap:
+    """Return the cluster's present shard map, for `restore_map`."""
+    from shardkv.testing.initial_map import InitialMap
+
+    cluster._use_clerk(lambda clerk: clerk.exists("any key"))
+    assert cluster._seen_map is not None
+    return InitialMap(cluster._seen_map)
+
+
+def restore_map(cluster: ThrowawayCluster, initial: InitialMap) -> None:
+    """Undo the changes of the map that the last `clear` has seen. Without any, this contacts no server."""
+    if cluster._seen_map is not None and cluster._seen_map.num > initial.num:
+        with cluster.admin() as admin:
+            initial.restore(admin)

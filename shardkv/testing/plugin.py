@@ -10,12 +10,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
-from shardkv.testing.cluster import ThrowawayCluster, has_started, known_test_addresses, restart_killed_leaders
+from shardkv.testing.cluster import (
+    ThrowawayCluster,
+    has_started,
+    known_test_addresses,
+    remember_map,
+    restart_killed_leaders,
+    restore_map,
+)
 
 # pytest loads this module in every run, even where only the client is installed. So it imports the rest of
 # shardkv only when a cluster is used.
 if TYPE_CHECKING:
     from shardkv.client import AsyncShardClerk, ShardClerk
+    from shardkv.testing.initial_map import InitialMap
 
 ISOLATE_OVERRIDES = "shardkv_isolate_overrides"
 
@@ -57,6 +65,19 @@ class _LiveCluster(NamedTuple):
     cluster: ThrowawayCluster
     is_isolated: bool  # False for an overriding fixture.
     sets_environment: bool  # Whether the fixture has set SHARDKV_CONTROLLERS itself.
+    initial_map: InitialMap | None  # It is None unless the cluster was isolated and could be cleared.
+
+
+def _can_clear(cluster: ThrowawayCluster) -> bool:
+    """Whether a clerk without certificates can reach all groups."""
+    from shardkv.local.processes import PROXIES
+
+    state = cluster.cluster()
+    margins = Counter[int]()  # By group, the number of running replicas minus that of the others.
+    for process in state.members:
+        if process.role not in PROXIES:
+            margins[process.gid] += 1 if process.running else -1
+    return not state.tls and min(margins.values()) > 0
 
 
 class _TestIsolation:
@@ -64,9 +85,9 @@ class _TestIsolation:
 
     It does so before the test's fixtures run, so that they can write keys and call `from_env`.
 
-    A *shared fixture* takes `shardkv_cluster` and spans several tests. It may have written keys and set
-    variables for them. So while one is alive, only the clerk fixtures delete keys, and the environment is
-    not restored.
+    A *shared fixture* takes `shardkv_cluster` and spans several tests. It may have written keys, changed the
+    shard map and set variables for them. So while one is alive, only the clerk fixtures delete keys, and
+    neither the map nor the environment is restored.
     """
 
     def __init__(self) -> None:
@@ -102,20 +123,15 @@ class _TestIsolation:
             self._exported = None
 
     def _prepare(self, live: _LiveCluster, has_clerk: bool) -> None:
-        """Export the cluster, and delete its keys unless that needs certificates or a group is down."""
-        from shardkv.local.processes import PROXIES
-
+        """Export the cluster, and if possible, delete its keys and restore its shard map."""
         self._export(live, has_clerk)
         if not live.is_isolated or (self._shared_fixtures and not has_clerk):
             return
         restart_killed_leaders(live.cluster)
-        state = live.cluster.cluster()
-        margins = Counter[int]()  # By group, the number of running replicas minus that of the others.
-        for process in state.members:
-            if process.role not in PROXIES:
-                margins[process.gid] += 1 if process.running else -1
-        if not state.tls and min(margins.values()) > 0:
+        if _can_clear(live.cluster):
             live.cluster.clear()
+            if live.initial_map is not None and not self._shared_fixtures:
+                restore_map(live.cluster, live.initial_map)
 
     @contextmanager
     def around_clerk(self, cluster: ThrowawayCluster) -> Iterator[None]:
@@ -169,7 +185,9 @@ class _TestIsolation:
             value, self._live[fixturedef] = outcome.get_result(), None
             request.addfinalizer(lambda: self._live.pop(fixturedef))
             if isinstance(value, ThrowawayCluster) and has_started(value):
-                live = _LiveCluster(value, is_isolated, os.environ.get("SHARDKV_CONTROLLERS") != before)
+                sets_environment = os.environ.get("SHARDKV_CONTROLLERS") != before
+                initial_map = remember_map(value) if is_isolated and _can_clear(value) else None
+                live = _LiveCluster(value, is_isolated, sets_environment, initial_map)
                 self._live[fixturedef], self._is_prepared = live, True
                 self._export(live, has_clerk)
 
@@ -248,7 +266,9 @@ _guard = _OtherClusterGuard()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "Delete keys and unset credentials before each test even if `shardkv_cluster` is overridden."
+    text = (
+        "Reset keys, shard map and credentials before each test even if `shardkv_cluster` is overridden."
+    )
     parser.addini(ISOLATE_OVERRIDES, text, type="bool", default=False)
 
 

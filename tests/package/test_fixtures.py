@@ -214,7 +214,62 @@ def test_a_leader_stays_down(shardkv_cluster):
 def test_the_next_test_has_it_back(shardkv_cluster):
     assert all(process.running for process in shardkv_cluster.cluster().processes)
 """
+TESTS_OF_THE_MAP = """
+from unittest import mock
+import pytest
+from shardkv.testing.initial_map import InitialMap
+
+def layout(cluster):
+    found = cluster.admin().query()
+    return list(found.groups), [(shard.start, shard.gid) for shard in found.shards]
+
+seen = []
+
+@pytest.fixture(autouse=True, scope="module")
+def restore():
+    with mock.patch.object(InitialMap, "restore", autospec=True, side_effect=InitialMap.restore) as restore:
+        yield restore
+
+def test_the_first_map(shardkv_cluster):
+    seen.append(layout(shardkv_cluster))
+
+def test_a_move(shardkv_cluster, restore):
+    assert not restore.called
+    assert shardkv_cluster.move_shard("k") == 2
+    seen.append(layout(shardkv_cluster))
+
+def test_the_same_move_and_other_changes(shardkv_cluster):
+    assert layout(shardkv_cluster) == seen[0]
+    assert shardkv_cluster.move_shard("k") == 2 and layout(shardkv_cluster) == seen[1]
+    admin = shardkv_cluster.admin()
+    admin.leave(1, wait=True)
+    first, second, third, *_ = admin.query().shards
+    admin.merge(first.id, second.id, wait=True)
+    admin.split(third.id, third.start + b"x", wait=True)
+    assert shardkv_cluster.kill_leader(key="k").gid == 2
+
+@pytest.mark.parametrize("run", [1, 2])
+def test_they_are_undone_once(shardkv_cluster, shardkv_clerk, restore, run):
+    assert layout(shardkv_cluster) == seen[0] and restore.call_count == 2
+    assert shardkv_clerk.incr("k") == 1
+
+class TestSharedMap:
+    @pytest.fixture(scope="class")
+    @classmethod
+    def admin(cls, shardkv_cluster):
+        admin = shardkv_cluster.admin()
+        admin.split(admin.query().shard_for("kk").id, "kk", wait=True)
+        return admin
+
+    @pytest.mark.parametrize("run", [1, 2])
+    def test_it_stays(self, admin, shardkv_clerk, run):
+        assert admin.query().shard_for("kk").start == b"kk"
+
+def test_but_not_after_its_fixture(shardkv_cluster):
+    assert layout(shardkv_cluster) == seen[0]
+"""
 SUITES = {
+    "map": (TESTS_OF_THE_MAP, 8),
     "new": (THEIR_TESTS, 11),
     "0.4": (TESTS_FOR_0_4, 10),
     "overriding": (OVERRIDING_TESTS, 7),
@@ -258,8 +313,12 @@ def test_the_keys_outlast_each_failure_that_a_test_can_inject() -> None:
         assert clerk.get("k") == b"v" and not paused.running
         with pytest.raises(ValueError, match="no group 9"):
             cluster.kill_leader(9)
+        with pytest.raises(ValueError, match="not both"):
+            cluster.restart_leader(1, key="k")
         for group in (2, 1):
             assert cluster.move_shard("k") == group
+            with cluster.pause_leader(key="k") as paused:
+                assert paused.gid == group
             with cluster.clerk() as reader:
                 assert reader.get("k") == b"v" and reader.answered_by_group() == {group: 1}
         assert cluster.kill_leader(0).role == "controller"
