@@ -476,6 +476,7 @@ class ReplicaStatus(Document):
     members: Members = Members()
     lost_replicas: list[int] = []  # `shardkv recover` has removed these voters.
     silent_followers: list[int] = []  # The leader has had no reply from these for an election timeout.
+    disconnected_followers: list[int] = []  # Its connections to these broke, and they have not replied since.
     pace: PaceStatus | None = None
 
     # ---- Storage

@@ -68,7 +68,7 @@ def status(replica: Replica) -> ReplicaStatus:
     """Return what `admin status` shows for a replica of a group or of the controller."""
     core = replica.core
     followers = {node: peer.health for node, peer in followers_of(core).items()}
-    return replica.disk_space.status | ReplicaStatus(
+    shown = replica.disk_space.status | ReplicaStatus(
         replica=core.id,
         role="leader" if replica.is_leader else "follower",
         leader=replica.leader_address,
@@ -97,6 +97,9 @@ def status(replica: Replica) -> ReplicaStatus:
         forgot={str(node): health.lost_index for node, health in followers.items() if health.lost_index},
         pace=pace_status(replica),
     )
+    if disconnected := [node for node, health in followers.items() if health.is_disconnected]:
+        shown.disconnected_followers = disconnected
+    return shown
 
 
 def _catch_up_status(replica: Replica) -> dict[str, CatchUp]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.symptoms.replica_problems import follower_of_unseen_leader
+from shardkv.observe.symptoms.replica_problems import follower_of_unseen_leader, lost_majority
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.status import ReplicaStatus, leader_among
@@ -55,6 +55,7 @@ def _leaders(overview: Overview) -> dict[Gid, ReplicaStatus]:
     found = {
         gid: leader_among(replicas.values()) or follower_of_unseen_leader(replicas)
         for gid, replicas in (overview.departed | overview.groups).items()
+        if not lost_majority(replicas)
     }
     return {gid: status for gid, status in found.items() if status}
 

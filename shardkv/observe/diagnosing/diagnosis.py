@@ -52,7 +52,9 @@ from shardkv.observe.symptoms.replica_problems import (
     commit_blocker,
     follower_of_unseen_leader,
     lost_group_advice,
+    lost_majority,
     map_problems,
+    may_change_members,
     no_leader_problem,
     replica_notes,
     replica_problems,
@@ -288,11 +290,7 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     if follower is not None:
         found.append(unseen_leader_problem(name, follower))
     elif is_leaderless and not logins and is_new_and_unneeded(overview, gid):
-        text = (
-            f"{name} has joined, but has no leader that replies yet. It has no data, and all shards are "
-            f"served. Wait for its start, or remove it: `shardkv admin leave {gid}`"
-        )
-        found.append(Problem(ProblemKind.SILENT, text, facts=["new group"]))
+        found.append(_new_group_problem(overview, gid))
     elif is_leaderless and has_nodes:
         problem = leaderless_problem(overview, gid, name)
         if not logins or problem.kind is not ProblemKind.NO_LEADER:
@@ -301,6 +299,9 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
         if_silent = silent_group_advice(overview, gid) if gid else ""
         may_recover = may_give_up(overview, gid)
         found.append(no_leader_problem(name, replicas, may_recover=may_recover, if_silent=if_silent))
+    elif lost := lost_majority(replicas):
+        text = f"{name} has no majority: its leader has lost {', '.join(lost)}. Start what has stopped"
+        found.append(Problem(ProblemKind.NO_MAJORITY, text, facts=["still leads"], addresses=lost))
     blocker = commit_blocker(name, replicas)
     if blocker:
         found.append(Problem(ProblemKind.NO_WRITES, f"{blocker}. {FREE_SPACE}", facts=[blocker]))
@@ -327,6 +328,18 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     return found
 
 
+def _new_group_problem(overview: Overview, gid: Gid) -> Problem:
+    """The removal is advised only once an ordinary start cannot explain the missing leader."""
+    text = (
+        f"group {gid} has joined, but has no leader that replies yet. It has no data, and all shards are "
+        "served. Wait for its start"
+    )
+    may_be_starting = any(gid in status.recent_groups for status in reachable(overview.controllers).values())
+    if not may_be_starting:
+        text += f", or remove it: `shardkv admin leave {gid}`"
+    return Problem(ProblemKind.SILENT, text, facts=["new group", may_be_starting])
+
+
 def _member_problems(overview: Overview, gid: Gid, address: str, has_nodes: bool) -> list[Problem]:
     """The problems of a replica that does not reject our login. Each text follows its address."""
     replicas = overview.replicas(gid)
@@ -338,7 +351,8 @@ def _member_problems(overview: Overview, gid: Gid, address: str, has_nodes: bool
             return []  # It may be well, and `lookup_problems` names it.
         if has_nodes:
             return voter_problems(overview, gid, address, status)
-        return [Problem(ProblemKind.SILENT, restart_advice(address, leader)).with_prefix(" does not answer: ")]
+        advice = restart_advice(address, leader if may_change_members(replicas) else None)
+        return [Problem(ProblemKind.SILENT, advice).with_prefix(" does not answer: ")]
     found = replica_problems(status, replicas, has_nodes)
     if has_nodes and leader and status.space == "FULL":  # `replica_problems` names the space first.
         space, planner = found[0], planner_text(overview, gid)

@@ -31,7 +31,7 @@ from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.last_resort import may_give_up, silent_group_advice
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
-from shardkv.observe.diagnosing.node_summary import REVOKED_ADVICE, running_node_advice
+from shardkv.observe.diagnosing.node_summary import REVOKED_ADVICE, is_on_silent_node, running_node_advice
 from shardkv.observe.diagnosing.old_disks import OldDisk, empty_node_advice, judge_all_disks, silent_node_advice
 from shardkv.observe.diagnosing.survivors import find_survivors, hosted_replica, report_of_node
 from shardkv.observe.symptoms.login_problems import describe_rejection
@@ -263,12 +263,8 @@ def _has_own_node_problem(overview: Overview, gid: Gid, address: str) -> bool:
     """
     if overview.failure is not None:
         return True  # `machine_problems` reports every node that has not replied to us.
-    # `node_summary.py::node_problems` reports a node whose heartbeats no longer reach the controllers, but not
-    # one that only we cannot reach. If the group's leader misses the replica too, we assume the first case.
-    leader = overview.leader(gid)
-    if leader is None:
-        return False
-    return any(leader.members.voters.get(str(number)) == address for number in leader.silent_followers)
+    # `node_summary.py::node_problems` reports a node only once the controllers have missed it for a while.
+    return overview.leader(gid) is not None and is_on_silent_node(overview.nodes, address)
 
 
 def _explain_from_report(report: NodeReport, hosted: HostedReplica | None, address: str) -> str:

@@ -49,6 +49,12 @@ def _present(listed: pb.NodeList) -> list[pb.NodeStatus]:
     return [status for status in listed.nodes if status.node.state != pb.Node.REMOVED]
 
 
+def is_on_silent_node(listed: pb.NodeList, address: str) -> bool:
+    """Whether the replica at this address should run on a node that counts as unreachable."""
+    replicas = (each for status in _present(listed) if _is_silent(status) for each in status.replicas)
+    return any(each.address == address and each.state in RUNNING for each in replicas)
+
+
 def node_rows(listed: pb.NodeList) -> list[dict[str, Any]]:
     """A JSON object for each node that has not been decommissioned."""
     return [

@@ -398,6 +398,29 @@ def election_advice(replicas: Statuses) -> str:
     )
 
 
+def lost_majority(replicas: Statuses) -> list[str]:
+    """The voters that neither we nor their leader reach, if the others are no majority.
+
+    Such a leader serves nothing, but takes seconds to step down.
+    """
+    leader = leader_among(replicas.values())
+    if leader is None:
+        return []
+    missed = {*leader.silent_followers, *leader.disconnected_followers}
+    missed -= {status.replica for status in reachable(replicas).values()}
+    for voters in (leader.members.voters, leader.members.outgoing):
+        lost = [address or f"replica {node}" for node, address in voters.items() if int(node) in missed]
+        if lost and 2 * len(lost) >= len(voters):
+            return lost
+    return []
+
+
+def may_change_members(replicas: Statuses) -> bool:
+    """Whether a leader and a majority reply, which a replacement of a member needs."""
+    leader = leader_among(replicas.values())
+    return leader is not None and not _blocking_voters(leader, replicas)
+
+
 def follower_of_unseen_leader(replicas: Statuses) -> ReplicaStatus | None:
     """A replica that is in touch with a leader which has not replied to us, if there is one."""
     followers = [each for each in reachable(replicas).values() if replicas.get(each.leader, each) is None]

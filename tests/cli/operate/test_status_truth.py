@@ -7,7 +7,9 @@ import re
 import pytest
 
 from shardkv.admin.errors import REJECTED
+from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.observe.diagnosing.last_resort import is_new_and_unneeded, may_give_up
+from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.observe.symptoms.replica_problems import LATER_ADVICE, no_leader_problem, restart_advice
 from shardkv.wire.status import START_SECONDS, Members, ReplicaStatus
 from tests.cli.operate.status_output import status
@@ -48,6 +50,39 @@ async def test_the_exit_status_is_1_while_keys_are_unavailable(world):
     await asyncio.sleep(5)
     assert await health(world) == ("critical", REJECTED)
     assert "health is critical" in (await status(world)).stderr
+
+
+@in_world(groups=(1, 2), controllers=1)
+async def test_a_lost_majority_is_critical_before_its_leader_steps_down(world):
+    await asyncio.sleep(2 * START_SECONDS)
+    for process in world.of(2):
+        if not process.group.status().is_leader:
+            world.kill(process)
+    await asyncio.sleep(0.1)
+    assert await health(world) == ("critical", REJECTED)
+    shown = (await status(world)).output
+    assert "its leader has lost" in shown and "member replace" not in shown and not LOSES_DATA.search(shown)
+
+
+@in_world(groups=(1,), controllers=1)
+async def test_followers_that_only_the_operator_cannot_reach_are_no_lost_majority(world):
+    await world.settle()
+    overview = await world.overview()
+    overview.groups[1] = {at: each if each.is_leader else None for at, each in overview.groups[1].items()}
+    found = problems(overview)
+    assert health_json(overview, found)["verdict"] == "degraded" and "member replace" not in str(found)
+
+
+@with_nodes(slots=(1,) * 3)
+async def test_the_advice_to_start_a_dead_node_never_vanishes(world):
+    await asyncio.sleep(20)
+    leaders = [world.node_of(await world.leader(gid)) for gid in (0, 1)]
+    world.crash_node(next(node for node in world.nodes if node not in leaders))
+    for _ in range(7):
+        await asyncio.sleep(2)
+        shown = (await status(world, leaders[0])).output
+        assert re.search("start (it|the machine and its node) if", shown), shown
+    assert "start the machine" not in shown, "the problem of the node has the advice now"
 
 
 @pytest.mark.parametrize(
@@ -111,7 +146,8 @@ def test_a_new_group_that_starts_slowly_is_not_critical_and_leaves_without_a_los
         for seconds in (0, 2 * START_SECONDS):
             await asyncio.sleep(seconds)
             shown = (await status(world)).output
-            assert "`shardkv admin leave 2`" in shown and not LOSES_DATA.search(shown), shown
+            assert "Wait for its start" in shown and not LOSES_DATA.search(shown), shown
+            assert ("`shardkv admin leave 2`" in shown) == bool(seconds), shown
             assert await health(world) == ("degraded", 0)
             overview = await world.overview()
             assert not may_give_up(overview, 2) and not is_new_and_unneeded(overview, 0)
