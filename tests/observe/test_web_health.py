@@ -111,6 +111,20 @@ async def test_the_rates_count_every_operation_of_a_shard_whose_move_ends_betwee
     assert (load.reads, load.writes) == (20, 20)
 
 
+@pytest.mark.parametrize("has_group_2", [(True, True, False, False), (False, False, True, True)])
+def test_the_rate_has_no_dip_when_a_group_leaves_or_joins(has_group_2):
+    """Group 2 serves 100 reads a second while it is there, and group 1 serves the others."""
+    tracker, reads, rates = LoadTracker(), {1: 0, 2: 0}, []
+    for now, is_there in enumerate(has_group_2):
+        reads[2] += 100 * is_there
+        reads[1] += [0, 150, 38, 200][now] - 100 * (is_there and now in (1, 3))
+        overview = cluster(a1=leader({1: {"reads": reads[1]}}), b1=leader({2: {"reads": reads[2]}}))
+        if not is_there:
+            del overview.groups[2]
+        rates.append(tracker.update(overview, now)[0].reads)
+    assert rates == [None, 150, 150, 200]
+
+
 def test_a_shard_has_the_reads_of_all_replicas_and_the_figures_of_the_group_that_serves_it():
     def shard(**replicas):
         return page_json("name", cluster(**replicas), 0.0, {})["shards"][1]

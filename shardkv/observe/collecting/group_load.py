@@ -83,6 +83,8 @@ class LoadTracker:
     def __init__(self) -> None:
         self._counters_by_address: dict[str, _Counters] = {}
         self._updated_at = 0.0
+        self._gids: set[Gid] | None = None  # The groups of the previous overview, if that had the map.
+        self._total = Load()  # The cluster's load over the last interval that had the same groups at both ends.
 
     def update(self, overview: Overview, now: float) -> dict[Gid, Load]:
         """Return the load of each group, and under 0 that of the cluster. `now` is monotonic, in seconds."""
@@ -120,7 +122,18 @@ class LoadTracker:
         lacks_group = any(overview.leader(gid) is None for gid in overview.groups)
         lacks_group |= overview.failure is not None  # Without the map, whole groups may be unknown.
         total = _load(group_sizes, cluster_increases, seconds, locks, lacks_group)
+        total = self._bridge_change_of_groups(overview, total)
         return loads | {0: replace(total, shards=sum(load.shards for load in loads.values()))}
+
+    def _bridge_change_of_groups(self, overview: Overview, total: Load) -> Load:
+        """Repeat the last rates of the cluster if a group has come or gone.
+
+        Such a group is in only one of the two overviews, so the sum lacks its operations, and would show a dip.
+        """
+        previous, self._gids = self._gids, set(overview.groups) if overview.failure is None else None
+        if previous is None or self._gids in (None, previous):
+            self._total = total
+        return replace(total, reads=self._total.reads, writes=self._total.writes)
 
 
 def _counters_of(status: ReplicaStatus) -> _Counters:
