@@ -164,12 +164,14 @@ class HeatReply(_message.Message):
     def __init__(self, rows: _Optional[_Iterable[bytes]] = ..., columns: _Optional[_Iterable[_Union[HeatColumn, _Mapping]]] = ..., public_rows: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class HeatColumn(_message.Message):
-    __slots__ = ("at_ms", "work")
+    __slots__ = ("at_ms", "work", "unknown_rows")
     AT_MS_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
+    UNKNOWN_ROWS_FIELD_NUMBER: _ClassVar[int]
     at_ms: int
     work: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, at_ms: _Optional[int] = ..., work: _Optional[_Iterable[float]] = ...) -> None: ...
+    unknown_rows: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, at_ms: _Optional[int] = ..., work: _Optional[_Iterable[float]] = ..., unknown_rows: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LoadReply(_message.Message):
     __slots__ = ("next_ms",)

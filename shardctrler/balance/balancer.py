@@ -98,10 +98,12 @@ class Balancer:
                 now_ms, self._machine.joined_since(latest_ms - OPTIONS.unreachable_after_ms)
             )
         self._last_report_at = asyncio.get_running_loop().time()
+        window = window_from_report(report, config, now_ms, self.window_ms)
         if report.gid in config.groups:
-            self._loads.add_report(report.gid, window_from_report(report, config, now_ms), now_ms)
+            self._loads.add_report(report.gid, window, now_ms)
         elif report.gid in self._machine.known_groups:
             self._loads.liveness.record_report(report.gid, now_ms, waiting=_waiting_partners(report))
+            self._loads.record_latest(report.gid, window)
         is_due = self._heat.is_due(now_ms, self.window_ms, len(config.by_id))
         if is_due and (self._heat_task is None or self._heat_task.done()):
             self._loads.prune(config.groups, config.by_id, now_ms)  # This also runs while balancing is off.
@@ -124,7 +126,8 @@ class Balancer:
         shards = self._machine.config.in_order
         wall_ms = self._replica.wall_ms()
         load_of = partial(loads.last_load, now_ms=now_ms)
-        for _ in self._heat.record(now_ms, shards, load_of, loads.total_work(now_ms), wall_ms):
+        is_unknown = partial(loads.is_unknown, now_ms=now_ms)
+        for _ in self._heat.record(now_ms, shards, load_of, loads.total_work(now_ms), wall_ms, is_unknown):
             await asyncio.sleep(0)
 
     def _decide_if_due(self, loads: LoadStatistics, now_ms: int) -> None:
@@ -281,7 +284,7 @@ class Balancer:
         rows, works = visibility.redact_heat(*self._heat.grid(shards), public)
         reply = pb.HeatReply(rows=rows, public_rows=public)
         for column, work in zip(self._heat.columns, works, strict=True):
-            reply.columns.add(at_ms=column.date_ms, work=work)
+            reply.columns.add(at_ms=column.date_ms, work=work, unknown_rows=column.unknown_rows(rows))
         return reply
 
     async def stop(self) -> None:
@@ -327,14 +330,11 @@ def changed_groups(change: pb.Change, config: Config) -> set[Gid]:
     return {change.split.holder, change.merge.holder, *migrating} - {NO_GROUP}
 
 
-def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Window:
-    """Convert a report to a window, without shards of other groups or anything beyond a report's limits."""
+def window_from_report(report: pb.LoadReport, config: Config, now_ms: int, next_ms: int = 0) -> Window:
+    """Convert a report to a window, without anything beyond a report's limits."""
     seconds = max(report.window_ms, 1) / 1000
-    own = [
-        load
-        for load in report.shards[:MAX_REPORTED_SHARDS]
-        if load.shard in config.by_id and config.by_id[load.shard].gid == report.gid
-    ]
+    known = [load for load in report.shards[:MAX_REPORTED_SHARDS] if load.shard in config.by_id]
+    own = [load for load in known if config.by_id[load.shard].gid == report.gid]
     rows = {
         load.shard: (
             load.work / seconds,
@@ -372,6 +372,8 @@ def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Wi
         ),
         restore_generation=report.restore_generation,
         may_have_large_shard=any(load.size >= OPTIONS.split_bytes for load in own),
+        next_ms=next_ms,
+        outgoing={load.shard: load.work / seconds for load in known if load.shard not in rows},
     )
 
 

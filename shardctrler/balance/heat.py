@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from math import ceil
 
@@ -23,6 +23,7 @@ from shardkv.shardctrler.balance.loads import ShardLoad
 from shardkv.shardctrler.balance.split_keys import common_prefix
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.kv.frames import after_prefix
+from shardkv.wire.kv.key_ranges import KeyRanges
 
 # The time that a column covers until columns are first merged.
 FIRST_STEP_MS = 10_000
@@ -46,6 +47,12 @@ class Column:
     at_ms: int  # When the column's period began, by the replicated clock.
     date_ms: int  # The same by the wall clock, for people.
     points: list[Point]  # They are in key order.
+    # The rows that lacked a group's report in every reading. Whole rows keep this small in a large map.
+    unknown: KeyRanges
+
+    def unknown_rows(self, starts: Sequence[bytes]) -> list[int]:
+        """The numbers of the rows whose load is not fully known, given the start key of each row."""
+        return [row for row, span in enumerate(pairwise([*starts, b""])) if self.unknown.overlaps(*span)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,12 +88,17 @@ class HeatMap:
         load_of: Callable[[Shard], ShardLoad | None],
         total: float,
         wall_ms: int = 0,
+        is_unknown: Callable[[Shard], bool] = lambda shard: False,
     ) -> Iterator[None]:
         """Add a reading of the shards' current loads, whose sum is `total`. It yields regularly, because the
         map may have 100,000 shards. Only one call may run at a time.
         """
         points: list[Point] = []
+        rows = list(pairwise([*shard_rows(shards), b""]))
+        unknown = set()
         for count, shard in enumerate(shards, 1):
+            if is_unknown(shard):
+                unknown.add(rows[bisect_right(rows, shard.start, key=lambda row: row[0]) - 1])
             load = load_of(shard)
             if load is not None and load.work:
                 # If the next shard was split off after the last report, this load includes that shard's.
@@ -97,13 +109,13 @@ class HeatMap:
                     _append_point(points, key, load.work / len(keys), total / POINTS_PER_COLUMN)
             if count % SHARDS_PER_YIELD == 0:
                 yield
-        self._add_reading(now_ms, wall_ms or now_ms, points)
+        self._add_reading(now_ms, wall_ms or now_ms, points, KeyRanges.of(unknown))
 
-    def _add_reading(self, now_ms: int, date_ms: int, points: list[Point]) -> None:
+    def _add_reading(self, now_ms: int, date_ms: int, points: list[Point], unknown: KeyRanges) -> None:
         """A reading stands for the time since the previous one."""
         weight_ms = max(1, now_ms - self._read_at_ms) if self.columns else 1
         if self._needs_column(now_ms):
-            self.columns.append(Column(now_ms, date_ms, []))
+            self.columns.append(Column(now_ms, date_ms, [], unknown))
             self._means.clear()
         # Each averaging shifts a little load to lower keys. So readings are merged as in pairwise summation,
         # where each takes part in only a logarithmic number of merges.
@@ -111,13 +123,13 @@ class HeatMap:
         means.append(_Mean(1, weight_ms, points))
         while len(means) > 1 and means[-2].readings == means[-1].readings:
             means[-2:] = [_merge(means[-2:])]
-        self.columns[-1].points[:] = _merge(means).points
+        self.columns[-1] = _extend(self.columns[-1], _merge(means).points, unknown)
         self._read_at_ms = now_ms
         if len(self.columns) > MAX_COLUMNS:
             pairs = zip(self.columns[::2], self.columns[1::2], strict=False)
             left = self.columns[-1:] if len(self.columns) % 2 else []
             self.columns = [
-                Column(first.at_ms, first.date_ms, average_points([first.points, second.points]))
+                _extend(first, average_points([first.points, second.points]), second.unknown)
                 for first, second in pairs
             ] + left
             self.step_ms *= 2
@@ -142,6 +154,12 @@ class HeatMap:
 def shard_rows(shards: Sequence[Shard]) -> list[bytes]:
     """The start keys of the rows that are boundaries of shards."""
     return [shard.start for shard in shards[:: ceil(len(shards) / MAX_SHARD_ROWS)]]
+
+
+def _extend(column: Column, points: list[Point], unknown: KeyRanges) -> Column:
+    """The column with a new mean, after a further period in which the keys `unknown` had no report."""
+    both = KeyRanges.of(part for span in unknown for part in column.unknown.clip(*span))
+    return replace(column, points=points, unknown=both)
 
 
 def _merge(means: Sequence[_Mean]) -> _Mean:

@@ -83,6 +83,9 @@ class Window:
     restore_generation: int = 0  # It grows when a restore of the group's shards ends.
     may_have_large_shard: bool = True  # If it is false, a decision need not search `shards` for one.
     quorum_rtt_seconds: float = 0.0  # The part of `write_seconds` that is the distance between the replicas.
+    next_ms: int = 0  # The length of the next window, which the controllers have set in their reply.
+    # The work of the shards that the group still serves, although the map has given them to another one.
+    outgoing: Mapping[ShardId, float] = field(default_factory=dict)
 
     @property
     def has_idle_processor(self) -> bool:
@@ -95,7 +98,7 @@ class Window:
 
     def is_late(self, now_ms: int) -> bool:
         """Whether the next report should have come by now, even if one was lost."""
-        return self.at_ms + 2000 * self.seconds + OPTIONS.late_report_ms < now_ms
+        return self.at_ms + 2 * max(1000 * self.seconds, self.next_ms) + OPTIONS.late_report_ms < now_ms
 
     def is_settled(self, stuck: Set[Gid]) -> bool:
         """Whether nothing was under way except migrations with the `stuck` groups, which make no progress."""
@@ -128,6 +131,7 @@ class LoadStatistics:
         self.since_ms = now_ms  # When the statistics began, or when the last restore ended.
         self._restore_generation = 0
         self.windows: dict[Gid, deque[Window]] = {}
+        self._latest: dict[Gid, Window] = {}  # Unlike `windows`, this also has the groups that are leaving.
         self.peaks: dict[ShardId, Peak] = {}
         self.liveness = Liveness(now_ms, new)
 
@@ -143,6 +147,7 @@ class LoadStatistics:
         stuck = {partner for partner in window.partners if self.liveness.is_stuck(partner, gid, now_ms)}
         self.liveness.record_report(gid, now_ms, not window.is_settled(stuck), window.waiting, window.steady_ms)
         windows.append(window)
+        self.record_latest(gid, window)
         if window.restore_generation > self._restore_generation:
             # The time before a restore shows nothing about the load of the restored keys.
             self._restore_generation, self.since_ms = window.restore_generation, now_ms
@@ -166,6 +171,20 @@ class LoadStatistics:
             earlier = peak.last_keys[: max(0, MIN_HEAT_SAMPLES - len(load.keys))] if load.work else ()
             peak.last_keys = load.keys + earlier
 
+    def record_latest(self, gid: Gid, window: Window) -> None:
+        """Record a report for the heat map. The group may have left the map, and still serve shards."""
+        self._latest[gid] = window
+        for shard, work in window.outgoing.items():
+            peak = self.peaks.get(shard)
+            if peak is not None and peak.last_gid == gid:
+                peak.last_work = work
+
+    def is_unknown(self, shard: Shard, now_ms: int) -> bool:
+        """Whether the group that serves a shard does not report."""
+        peak = self.peaks.get(shard.id)
+        window = self._latest.get(peak.last_gid if peak else shard.gid)
+        return window is None or window.is_late(now_ms)
+
     def last_load(self, shard: Shard, now_ms: int) -> ShardLoad | None:
         """The last reported load of a shard, or no work if the group that reported it has stopped reporting.
 
@@ -174,11 +193,12 @@ class LoadStatistics:
         peak = self.peaks.get(shard.id)
         if peak is None:
             return None
-        windows = self.windows.get(peak.last_gid)
-        if not windows or windows[-1].is_late(now_ms):
+        if self.is_unknown(shard, now_ms):
             return ShardLoad(0.0, peak.size)
+        if peak.last_gid != shard.gid:  # The source's reports lack a shard before those of its target have it.
+            return ShardLoad(peak.last_work, peak.size, peak.last_keys)
         # A report of many shards omits some. But none has more work than its whole group.
-        return ShardLoad(min(peak.last_work, windows[-1].work), peak.size, peak.last_keys)
+        return ShardLoad(min(peak.last_work, self._latest[peak.last_gid].work), peak.size, peak.last_keys)
 
     def shard_loads(self, shards: Collection[ShardId]) -> dict[ShardId, float]:
         """The last load of each of these shards. If the clients are pausing, the recent peaks stand in for it.
@@ -195,7 +215,7 @@ class LoadStatistics:
 
     def total_work(self, now_ms: int) -> float:
         """The work of the groups that still report."""
-        return sum(windows[-1].work for windows in self.windows.values() if not windows[-1].is_late(now_ms))
+        return sum(window.work for window in self._latest.values() if not window.is_late(now_ms))
 
     def migration_partners(self) -> set[Gid]:
         """The other groups of all reported migrations. Some of them may have left the map."""
@@ -206,5 +226,6 @@ class LoadStatistics:
         self.liveness.expect(gids, now_ms)
         self.liveness.forget_departed(gids, now_ms)
         self.windows = {gid: windows for gid, windows in self.windows.items() if gid in gids}
+        self._latest = {gid: window for gid, window in self._latest.items() if not window.is_late(now_ms)}
         if len(self.peaks) > 2 * len(shards) + 100:
             self.peaks = {shard: peak for shard, peak in self.peaks.items() if shard in shards}

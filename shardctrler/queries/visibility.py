@@ -94,9 +94,12 @@ class KeyVisibility:
         """Round a count of operations that includes those of other users."""
         return total // COUNTER_GRANULARITY * COUNTER_GRANULARITY if self.prefixes else total
 
+    def sees_range(self, start: bytes, end: bytes) -> bool:
+        return not self.prefixes or prefixes_cover(self.prefixes, start, end)
+
     def redact_shard(self, start: bytes, end: bytes, status: ShardStatus) -> ShardStatus:
         """The status of a shard, rounded unless the prefixes cover all of its keys."""
-        if not self.prefixes or prefixes_cover(self.prefixes, start, end):
+        if self.sees_range(start, end):
             return status
         if status.has_size:
             status |= ShardStatus(keys=round_up(status.keys), bytes=round_up(status.bytes))

@@ -64,14 +64,14 @@ function drawChart(chart, data) {
 
   // The legend has the values under the pointer, or else the latest ones.
   let shown = data.isStale ? undefined : points.at(-1);
-  const legend = [];
+  const legend = [], format = value => measured(chart.format, value, {is_rounded: data.is_rounded && chart.id === "load"});
   if (points.length && chart.pointedX !== null) {
     const distance = point => Math.abs(x(point[0]) - chart.pointedX);
     shown = points.reduce((best, point) => distance(point) < distance(best) ? point : best);
     shapes.push(shape("line", {x1: x(shown[0]), x2: x(shown[0]), y1: MARGIN.top, y2: bottom, class: "axis"}));
     legend.push(element("li", clock(data.receivedAt - (data.seconds - shown[0]) * 1000)));
   }
-  legend.push(...series.map(([name, column]) => element("li", [`${name} `, element("b", chart.format(shown?.[column] ?? null))], name)));
+  legend.push(...series.map(([name, column]) => element("li", [`${name} `, element("b", format(shown?.[column]))], name)));
   update(svg, shapes);
   update(byId(`${chart.id}-legend`), legend);
 }

@@ -5,6 +5,7 @@ const FETCH_TIMEOUT_MS = 10000;
 // A reply takes seconds if other processes hang. Meanwhile, a trivial request checks the page's own controller.
 const PROBE_PERIOD_MS = 1000, PROBE_TIMEOUT_MS = 2000;
 const LONG_KEY = 64, KEY_HEAD = 24, KEY_TAIL = 16;  // A longer key is shown with this many characters of its two ends.
+const KEY_DIFFERENCE = 8;  // This many characters are shown from where such a key differs from its neighbour.
 const byId = id => document.getElementById(id);
 
 // Escapes a character as the command line does. Above ASCII, "\xNN" would stand for a byte instead.
@@ -17,10 +18,14 @@ const visible = text => text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escaped);
 // A key arrives as text with escape sequences (`key_text` in document.py). Each counts as one character.
 const characters = key => key.match(/\\x[0-9a-f]{2}|\\u[0-9a-f]{4}|\\U[0-9a-f]{8}|\\\\|./gsu) ?? [];
 
-// Formats a key. White space at its ends is escaped, and a long key loses its middle.
-function keyLabel(key) {
-  const all = characters(key.replace(/^\s|\s$/g, escaped));
-  return (all.length > LONG_KEY ? [...all.slice(0, KEY_HEAD), "…", ...all.slice(-KEY_TAIL)] : all).join("");
+// Formats a key. White space at its ends is escaped. A long key keeps its ends, and the places where it differs from its neighbours.
+function keyLabel(key, ...neighbours) {
+  const [all, ...others] = [key, ...neighbours].map(text => characters(text.replace(/^\s|\s$/g, escaped)));
+  if (all.length <= LONG_KEY) return all.join("");
+  const differences = others.map(other => [...all, null].findIndex((char, at) => char !== other[at])).filter(at => at >= KEY_HEAD);
+  const isShown = at => at < KEY_HEAD || at >= all.length - KEY_TAIL
+    || differences.some(first => at >= first - KEY_TAIL && at < first + KEY_DIFFERENCE);
+  return all.map((char, at) => isShown(at) ? char : isShown(at - 1) ? "…" : "").join("");
 }
 
 // `content` is a text, an element, or a list of them. Keys are untrusted input, so text never becomes HTML.
@@ -30,6 +35,11 @@ function element(tag, content = [], cls = "") {
   if (cls) node.className = cls;
   return node;
 }
+
+// The servers' messages have commands and options in backticks. Those in a quoted key must stay, so a message that may
+// quote one is searched only for commands.
+const CODE = /`([^`]+)`/, COMMAND = /`(shardkv [^`]+)`/;
+const withCode = (text, pattern = CODE) => text.split(pattern).map((part, at) => at % 2 ? element("code", part) : part);
 
 // Changes only what differs, so that the focus, a selection, a tooltip or an animation survives an update.
 function update(parent, children) {
@@ -48,6 +58,7 @@ function update(parent, children) {
   for (const extra of old.slice(children.length)) extra.remove();
 }
 const setText = (id, text) => update(byId(id), [document.createTextNode(visible(text))]);
+const setMessage = (id, text) => update(byId(id), [element("span", withCode(text))]);
 
 function scaled(number, units) {
   if (number === undefined || number === null) return "–";
@@ -58,15 +69,18 @@ function scaled(number, units) {
 }
 const size = bytes => scaled(bytes, [" B", " kB", " MB", " GB", " TB", " PB"]);
 const short = number => scaled(number, ["", "k", "M", "G", "T"]);
-// Formats a key count or a size. "~" marks an estimate, "+" a lower bound, and a dash an unknown figure.
-const measured = (format, number, {estimated, partial, unknown}) =>
-  unknown || number === undefined ? "–" : `${estimated ? "~" : ""}${format(number)}${partial ? "+" : ""}`;
+// Formats a figure. "≤" marks one that is rounded up, "~" an estimate, "+" a lower bound, and a dash an unknown one.
+function measured(format, number, {is_rounded: isRounded, estimated, partial, unknown}) {
+  if (unknown || number === undefined || number === null) return "–";
+  const sign = isRounded && number && !partial ? "≤" : estimated || (isRounded && number) ? "~" : "";
+  return `${sign}${format(number)}${partial ? "+" : ""}`;
+}
 const count = number => number === undefined || number === null ? "–" : Math.round(number).toLocaleString("en");
 const ms = time => time === null ? "–" : `${time < 100 ? time.toFixed(1) : count(time)} ms`;
 const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 // A time in UTC and with its zone, so that it can be pasted into options such as `--at`.
 const clock = time => new Date(time).toISOString().replace(/\.\d+/, "");
-const describeRange = (start, end) => `from ${keyLabel(start) || "the first key"} to ${keyLabel(end) || "the last key"}`;
+const describeRange = (start, end) => `from ${keyLabel(start, end) || "the first key"} to ${keyLabel(end, start) || "the last key"}`;
 
 function commonPrefix(keys) {
   let length = keys.length > 1 ? keys[0].length : 0;

@@ -83,17 +83,23 @@ def page_json(
     now: float,
     loads: Mapping[int, Load],
     history: Iterable[Point] = (),
+    visibility: KeyVisibility = ALL_KEYS,
 ) -> dict[str, Any]:
     """Build the page's JSON document. The shards' counters only grow, and the page computes their rates.
 
     While the map is unknown, its numbers are null and no shards are listed. With a brief overview, `shards`
     is null.
     """
-    return run_at_once(page_steps(cluster, overview, now, loads, history))
+    return run_at_once(page_steps(cluster, overview, now, loads, history, visibility))
 
 
 def page_steps(
-    cluster: str, overview: Overview, now: float, loads: Mapping[int, Load], history: Iterable[Point]
+    cluster: str,
+    overview: Overview,
+    now: float,
+    loads: Mapping[int, Load],
+    history: Iterable[Point],
+    visibility: KeyVisibility = ALL_KEYS,
 ) -> Steps[Json]:
     found = yield from problem_steps(overview)
     has_map = is_map_known(overview, found)
@@ -104,8 +110,10 @@ def page_steps(
     yield
     folded = _folded(overview, found) if has_many_groups(overview) else None
     yield
-    shards = None if overview.is_brief else list(shard_rows(overview.config, _counters_in(overview), moves))
-    leaving = overview.leaving
+    shards = None
+    if not overview.is_brief:
+        shards = list(shard_rows(overview.config, _counters_in(overview), moves, visibility))
+    leaving, controller = overview.leaving, overview.leader(0)
     return {
         "cluster": cluster,
         "config_num": overview.config.num if has_map else None,
@@ -116,6 +124,7 @@ def page_steps(
         "problem_addresses": _named_addresses(found),
         "health": health,
         "automatic": balancer_notes(overview),
+        "balancer_mode": controller.auto.mode if controller and controller.auto else None,
         "levels": describe_levels(overview) if has_map else [],
         "nodes": node_rows(overview.nodes) or _reported_nodes(overview.reports),
         "node_notes": node_notes(overview.nodes),
@@ -133,6 +142,7 @@ def page_steps(
         "total": total,
         "backup_age_seconds": backup_age_seconds(overview.controllers),
         "loads": {str(gid): asdict(load) for gid, load in loads.items()},
+        "is_rounded": bool(visibility.prefixes),
         "history": list(history),
         "history_seconds": HistoryOptions.span_seconds,
         "folded": folded,
@@ -222,10 +232,10 @@ def _at_group(shard: Shard, gid: Gid, counters: ShardCounters, visibility: KeyVi
     row = counters[gid].get(shard.id)
     if row is None:  # The group has not applied that configuration yet.
         return {"state": "AWAITED"}
-    if not visibility.prefixes:
+    if visibility.sees_range(shard.start, shard.end):
         return row
     redacted = vars(visibility.redact_shard(shard.start, shard.end, ShardStatus(**row)))
-    return {name: redacted[name] for name in row}
+    return {name: redacted[name] for name in row} | {"is_rounded": True}
 
 
 def _replicas(overview: Overview, replicas: Statuses) -> list[dict[str, Any]]:

@@ -21,6 +21,9 @@ function stateOf(shard) {
   return shard.source ? `moving from group ${shard.source}` : shard.moving ? "moving" : shard.state.toLowerCase();
 }
 
+// The rate of a shard with the keys of others comes from rounded counters, so it may be too high or too low.
+const shardRate = (shard, kind) => measured(count, shard.speed[kind], {estimated: shard.is_rounded});
+
 function segment(shard, width, isFaded) {
   const route = prefix => shard.source ? `${prefix}${shard.source} → ${shard.gid}` : shard.gid ? prefix + shard.gid : "none";
   const node = element("div",
@@ -74,7 +77,7 @@ function drawRange(data) {
   const {shards, prefix} = data, pointed = shards.find(shard => shard.id === pointedShard);
   setText("range", !data.hasMap ? "The shards are unknown until the controllers serve the map again."
     : pointed ? `Shard ${pointed.id}, ${describeRange(pointed.start, pointed.end)}: ${groupName(pointed.gid)}, ${stateOf(pointed)}, `
-      + `${measured(size, pointed.bytes, pointed)}, ${count(pointed.speed.reads)} reads/s, ${count(pointed.speed.writes)} writes/s`
+      + `${measured(size, pointed.bytes, pointed)}, ${shardRate(pointed, "reads")} reads/s, ${shardRate(pointed, "writes")} writes/s`
     : `${shards.length > MAX_SEGMENTS ? "Each stripe shows one of several shards. The keys are below" : "Each shard begins at the key below its left edge"}`
       + `${prefix && `, where … stands for ${keyLabel(prefix)}`}. Point at a shard for details.`);
 }

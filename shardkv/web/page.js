@@ -11,6 +11,10 @@ const VERDICTS = {
   critical: {label: "Critical", cls: "bad", colour: "#d93030", sign: "M8 8l8 8m0-8l-8 8"},
   unknown: {label: "Unknown", cls: "", colour: "#70747c", sign: "M9 9.5a3 3 0 1 1 4.5 2.6c-1 .6-1.5 1-1.5 1.9m0 3.3v.1"},
 };
+const BALANCER_MODES = {
+  off: "Balancing is off: `shardkv admin auto on` switches it on.",
+  "dry-run": "This is a dry run, which changes nothing.",
+};
 let counters = new Map();  // This maps each shard to its previous counters and their time, for computing rates.
 let last = null, showAll = false;
 let list = {shards: [], groups: [], seconds: 0}, listRequestedAt = -Infinity;  // The last reply from /api/cluster.
@@ -42,12 +46,13 @@ function annotate(data) {
   data.named = new Set(data.problem_addresses);
   data.receivedAt = Date.now();
   data.hasMap = data.total !== null;
+  for (const load of Object.values(data.loads)) load.is_rounded = data.is_rounded;
   data.moves = data.moves.filter(move => move.state !== "RESTORING");  // The verdict reports a restore.
   const origins = new Map(groups.map(({gid, replicas}) => [gid, replicas.map(({address, role}) => address + role).join()]));
   counters = new Map(shards.map(shard => [shard.id, sample(shard, origins.get(shard.served_by ?? shard.gid), seconds)]));
   const unavailable = new Set(data.health.unavailable_shards), moving = new Set(data.moves.map(move => move.shard));
   const sources = new Map(data.moves.filter(move => move.state !== "PULLING").map(move => [move.shard, move.gid]));
-  for (const shard of data.shards) {
+  for (const [at, shard] of shards.entries()) {
     // The list may be old, but the summary names every shard that is not simply served.
     if (data.isSummary && !unavailable.has(shard.id)) shard.state = moving.has(shard.id) ? "PULLING" : "SERVING";
     const source = shard.state === "SERVING" ? 0 : sources.get(shard.id) || 0;
@@ -56,11 +61,15 @@ function annotate(data) {
       unavailable: unavailable.has(shard.id),
       moving: moving.has(shard.id) || shard.state === "AWAITED",
       source: source === shard.gid ? 0 : source,
+      previousStart: shards[at - 1]?.start ?? "",
+      nextEnd: shards[at + 1]?.end ?? "",
     });
   }
 }
 
 // ---- Health
+
+const includesLeader = replicas => replicas.some(replica => replica.role === "leader");
 
 function drawVerdict(name, detail, summary, problems) {
   const verdict = VERDICTS[name];
@@ -68,7 +77,7 @@ function drawVerdict(name, detail, summary, problems) {
   byId("health").dataset.verdict = name;
   byId("sign").firstElementChild.setAttribute("d", verdict.sign);
   setText("verdict", verdict.label + detail);
-  setText("summary", summary);
+  setMessage("summary", summary);
   byId("problems").hidden = !problems.length;
   update(byId("problems"), problems.map(problemItem));
   document.querySelector("main").classList.toggle("stale", name === "unknown");
@@ -78,18 +87,24 @@ function drawVerdict(name, detail, summary, problems) {
 }
 
 function problemItem({kind, critical, text}) {
-  // Commands and options stand in backticks. An undecided transaction quotes a key, which must stay as it is.
-  const parts = kind === "undecided" ? text : text.split(/`([^`]+)`/).map((part, at) => at % 2 ? element("code", part) : part);
+  const parts = kind === "undecided" ? text : withCode(text);  // An undecided transaction quotes a key.
   return element("li", [element("b", critical ? "Critical" : "Warning"), element("span", parts)], critical ? "bad" : "warn");
 }
 
+// The server counts a shard as available if it can be read, which is not enough to avoid a critical verdict.
+function describeAvailability({health, groups, loads, total}) {
+  const leaderless = groups.slice(1).filter(group => !includesLeader(group.replicas)).reduce((sum, {gid}) => sum + loads[gid].shards, 0);
+  const all = plural(total, "shard");
+  if (health.unavailable_shards.length) return `${count(health.unavailable_shards.length)} of ${all} unavailable`;
+  if (health.verdict !== "critical") return `${count(total)} of ${all} available`;
+  return leaderless ? `${count(leaderless)} of ${all} without a reachable leader` : all;
+}
+
 function drawHealth(data) {
-  const {verdict, unavailable_shards: unavailable, replicas, replicas_up: up} = data.health, {problems} = data.folded ?? data.health;
+  const {verdict, replicas, replicas_up: up} = data.health, {problems} = data.folded ?? data.health;
   const moving = new Set(data.moves.map(move => move.shard)).size;
   const facts = [
-    !data.hasMap ? data.outage || "the shard map is unknown"
-      : unavailable.length ? `${count(unavailable.length)} of ${plural(data.total, "shard")} unavailable`
-      : `${count(data.total)} of ${plural(data.total, "shard")} available`,
+    data.hasMap ? describeAvailability(data) : data.outage || "the shard map is unknown",
     `${count(up)} of ${plural(replicas, "replica")} up`,
     ...moving ? [`${plural(moving, "shard")} moving`] : [],
   ];
@@ -121,14 +136,18 @@ function age(seconds) {
   return `${count(Math.floor(seconds / length))} ${unit}`;
 }
 
+const loadRate = (load, perSecond) => measured(short, perSecond, {is_rounded: load.is_rounded});
+const lineItem = line => element("li", withCode(line, COMMAND));
+
 function drawTotals(data) {
   const load = {...data.loads[0], partial: data.loads[0].partial || data.health.unavailable_shards.length > 0};
   load.unknown ||= !data.hasMap && !load.keys;
-  const totals = {"Reads/s": short(load.reads), "Writes/s": short(load.writes), Keys: measured(short, load.keys, load),
-    "Data size": measured(size, load.size, load), Shards: count(data.total),
+  const totals = {"Reads/s": loadRate(load, load.reads), "Writes/s": loadRate(load, load.writes),
+    Keys: measured(short, load.keys, load), "Data size": measured(size, load.size, load), Shards: count(data.total),
     Groups: count(data.hasMap ? data.groups.length - 1 : null),
     "Last backup": data.backup_age_seconds === null ? "none known" : `${age(data.backup_age_seconds)} ago`};
   update(byId("totals"), Object.entries(totals).map(([name, value]) => element("div", [element("dt", name), element("dd", value)], "card")));
+  byId("rounded").hidden = !data.is_rounded;
 }
 
 function describeMove({gid, state, phase, seconds}) {
@@ -142,15 +161,17 @@ function describeMove({gid, state, phase, seconds}) {
 
 function drawMoves(data) {
   const items = data.moves.toSorted((a, b) => a.shard - b.shard).slice(0, MAX_ROWS).map(move => {
-    const item = element("li", [swatch(move.gid), `shard ${move.shard}: ${describeMove(move)}${move.why ? ": " + move.why : ""}`]);
+    const item = lineItem(`shard ${move.shard}: ${describeMove(move)}${move.why ? ": " + move.why : ""}`);
+    item.prepend(swatch(move.gid));
     item.dataset.move = move.shard;
     return item;
   });
   const knowsMoves = data.hasMap && data.shards.every(shard => !shard.gid || shard.state !== "UNKNOWN");
   update(byId("moves"), items.length ? items : [element("li", knowsMoves ? "none in progress" : "unknown", "quiet")]);
-  update(byId("automatic"), data.automatic.length ? data.automatic.map(line => element("li", line))
+  const automatic = [BALANCER_MODES[data.balancer_mode] ?? [], data.automatic].flat();
+  update(byId("automatic"), automatic.length ? automatic.map(lineItem)
     : [element("li", data.hasMap ? "no changes in the last hour" : "unknown", "quiet")]);
-  update(byId("levels"), data.levels.length ? data.levels.map(line => element("li", line)) : [element("li", "unknown", "quiet")]);
+  update(byId("levels"), data.levels.length ? data.levels.map(lineItem) : [element("li", "unknown", "quiet")]);
 }
 
 function drawNodes(data) {
@@ -166,7 +187,7 @@ function drawNodes(data) {
     element("td", size(node.is_reachable ? node.spare_bytes : null), "number spare"),
   ])));
   const idle = outage ? "the planner can do nothing until the controllers are back" : "the planner has nothing to do";
-  update(byId("planner"), notes.length ? notes.map(line => element("li", line)) : [element("li", idle, "quiet")]);
+  update(byId("planner"), notes.length ? notes.map(lineItem) : [element("li", idle, "quiet")]);
 }
 
 function replicaHealth(replica) {
@@ -189,7 +210,7 @@ function replicaRow(replica) {
 }
 
 function groupCard({gid, replicas, notes, is_leaving: isLeaving}, load) {
-  const hasLeader = replicas.some(replica => replica.role === "leader");
+  const hasLeader = includesLeader(replicas);
   const title = element("div", element("h3", gid ? [swatch(gid), `Group ${gid}${isLeaving ? " (leaving)" : ""}`] : "Controllers"), "title");
   const watchers = replicas.reduce((sum, replica) => sum + (replica.watchers || 0), 0);
   let line = "They keep the shard map and the users.";
@@ -199,22 +220,22 @@ function groupCard({gid, replicas, notes, is_leaving: isLeaving}, load) {
     const contents = [plural(load.shards, "shard"), keys, measured(size, load.size, load),
       ...load.locks ? [plural(load.locks, "lock")] : [], ...watchers ? [plural(watchers, "watcher")] : []];
     title.append(element("span", contents.join(" · "), "quiet"));
-    const rate = (name, perSecond, p99) => `${short(perSecond)} ${name}/s${p99 === null ? "" : `, p99 ${ms(p99)}`}`;
+    const rate = (name, perSecond, p99) => `${loadRate(load, perSecond)} ${name}/s${p99 === null ? "" : `, p99 ${ms(p99)}`}`;
     line = `${rate("reads", load.reads, load.read_ms)} · ${rate("writes", load.writes, load.write_ms)}`;
   }
   const header = element("tr", [element("th", "Replica"), element("th", "Role"), element("th", "Term", "number spare"),
     element("th", "Lag", "number"), element("th", "Free disk", "number")]);
   header.children[3].title = "Committed log entries that the replica has not applied yet";
   const card = element("section", [title, hasLeader ? element("p", line, "quiet") : element("p", "No leader is reachable.", "bad"),
-    element("table", [header, ...replicas.map(replicaRow)]), ...notes.map(note => element("p", note, "quiet"))], "card group scrolls");
+    element("table", [header, ...replicas.map(replicaRow)]), ...notes.map(note => element("p", withCode(note), "quiet"))], "card group scrolls");
   card.dataset.group = gid;
   return card;
 }
 
 function groupTile({gid, replicas}, load, isChosen) {
-  const hasLeader = replicas.some(replica => replica.role === "leader");
+  const hasLeader = includesLeader(replicas);
   const states = replicas.map(replica => replicaHealth(replica).state), isWell = states.every(state => state === "good");
-  const rate = load.reads === null ? "–" : `${short(load.reads + load.writes)}/s`;
+  const rate = load.reads === null ? "–" : `${loadRate(load, load.reads + load.writes)}/s`;
   const tile = element("button", [element("b", gid), ...states.map(state => element("span", [], `light ${state}`)),
     element("div", hasLeader ? rate : "no leader", "quiet")], !hasLeader ? "bad" : isWell ? "" : "warn");
   tile.dataset.gid = gid;
@@ -233,21 +254,39 @@ function drawGroups(data) {
 
 // ---- Shards
 
-// Returns the bytes of a key as the characters 0 to 255, which compare as the cluster's keys do.
-function keyBytes(text, isEscaped) {
-  const utf8 = part => String.fromCharCode(...new TextEncoder().encode(part));
-  return !isEscaped ? utf8(text) : characters(text.replace(/\\(\\|x\w{2}|u\w{4})/g, sequence => sequence.toLowerCase())).map(char => {
-    if (char[0] !== "\\" || char.length <= 2) return utf8(char === "\\\\" ? "\\" : char);
-    const code = parseInt(char.slice(2), 16);
-    return char[1] === "x" ? String.fromCharCode(code) : utf8(String.fromCodePoint(Math.min(code, 0x10ffff)));
-  }).join("");
+// These are the escape sequences of the command line (wire/util/key_text.py).
+const SEQUENCE = /\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|.?)/su;
+const SHORT_SEQUENCES = {"\\": "\\", n: "\n", r: "\r", t: "\t", "'": "'", '"': '"'};
+const utf8 = text => Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join("");
+
+// Returns the bytes of the sequence after a backslash, or null if it is invalid.
+function sequenceBytes(sequence) {
+  if (sequence in SHORT_SEQUENCES) return SHORT_SEQUENCES[sequence];
+  const code = parseInt(sequence.slice(1), 16), isSurrogate = code >= 0xd800 && code <= 0xdfff;
+  if (Number.isNaN(code) || code > 0x10ffff || isSurrogate) return null;
+  return sequence[0] === "x" ? String.fromCharCode(code) : utf8(String.fromCodePoint(code));
+}
+
+// Returns the bytes of an escaped key as the characters 0 to 255, which compare as the cluster's keys do, or else null.
+function unescapedKey(text) {
+  const parts = text.split(SEQUENCE).map((part, at) => at % 2 ? sequenceBytes(part) : utf8(part));
+  return parts.includes(null) ? null : parts.join("");
+}
+
+function keyHint(text, isEscaped) {
+  const isValid = unescapedKey(text) !== null;
+  if (isEscaped) return isValid ? "" : "This key has an invalid escape sequence. Write \\xNN for a byte, and \\\\ for a backslash.";
+  return isValid && text.includes("\\") ? "The backslashes are taken literally. Tick “escaped” for a key that you have copied from this page." : "";
 }
 
 // Returns the shard that has the key. Without a key, returns the shards that pass the filters.
 function filtered({shards}) {
-  const key = keyBytes(byId("key").value, byId("escaped").checked), filter = byId("filter").value, id = byId("number").value;
+  const text = byId("key").value, isEscaped = byId("escaped").checked, filter = byId("filter").value, id = byId("number").value;
+  const key = isEscaped ? unescapedKey(text) : utf8(text);
+  setText("key-hint", keyHint(text, isEscaped));
   byId("filter").disabled = byId("number").disabled = key !== "";
-  if (key) return new Set(shards.filter(shard => (shard.startBytes ??= keyBytes(shard.start, true)) <= key).slice(-1));
+  if (key === null) return new Set();
+  if (key) return new Set(shards.filter(shard => (shard.startBytes ??= unescapedKey(shard.start)) <= key).slice(-1));
   const passes = {"": () => true, unavailable: shard => shard.unavailable, moving: shard => shard.moving}[filter]
     ?? (shard => shard.gid === Number(filter));
   return new Set(shards.filter(shard => passes(shard) && (!id || shard.id === Number(id))));
@@ -260,8 +299,8 @@ function drawFilter(data) {
   if (byId("filter").selectedIndex < 0) byId("filter").value = "";  // The chosen group has left.
 }
 
-function keyCell(key, placeholder, cls = "") {
-  return Object.assign(element("td", keyLabel(key) || placeholder, `${key ? "key" : "quiet"} ${cls}`), {title: visible(key)});
+function keyCell(key, neighbours, placeholder, cls = "") {
+  return Object.assign(element("td", keyLabel(key, ...neighbours) || placeholder, `${key ? "key" : "quiet"} ${cls}`), {title: visible(key)});
 }
 
 function drawShards(data, found) {
@@ -271,14 +310,14 @@ function drawShards(data, found) {
   const chosen = isCut ? found.toSorted((a, b) => weight(b) - weight(a)).slice(0, max) : found;
   update(byId("shards"), chosen.map(shard => element("tr", [
     element("td", shard.id),
-    keyCell(shard.start, "first key"),
-    keyCell(shard.end, "last key", "spare"),
+    keyCell(shard.start, [shard.previousStart, shard.end], "first key"),
+    keyCell(shard.end, [shard.start, shard.nextEnd], "last key", "spare"),
     element("td", [swatch(shard.gid), groupName(shard.gid)]),
     element("td", stateOf(shard), shard.unavailable ? "bad" : ""),
     element("td", measured(short, shard.keys, shard), "number spare"),
     element("td", measured(size, shard.bytes, shard), "number spare"),
-    element("td", count(shard.speed.reads), "number"),
-    element("td", count(shard.speed.writes), "number"),
+    element("td", shardRate(shard, "reads"), "number"),
+    element("td", shardRate(shard, "writes"), "number"),
   ])));
   setText("more", isCut ? `${count(max)} of ${count(found.length)}: those that are unavailable or moving, and the busiest`
     : found.length < data.total ? `${count(found.length)} of ${count(data.total)}` : "");

@@ -14,6 +14,7 @@ import asyncio
 import base64
 import logging
 import ssl
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -203,7 +204,7 @@ class Page:
         loads = yield from self._history.load_steps(sample.overview)
         overview, loads = yield from filter_steps(sample.overview, loads, visibility)
         history = self._history.points(visibility)
-        document = yield from page_steps(self._cluster, overview, sample.taken_at, loads, history)
+        document = yield from page_steps(self._cluster, overview, sample.taken_at, loads, history, visibility)
         if sample.counters is not None:
             document["shards"] = shard_rows(overview.config, sample.counters, document["moves"], visibility)
         if overview.failure:
@@ -385,7 +386,11 @@ def heat_json(heat: pb.HeatReply, visibility: KeyVisibility = ALL_KEYS) -> dict[
     return {
         "rows": list(map(key_text, rows)),
         "columns": [
-            {"at_ms": column.at_ms, "work": [round(item, 1) for item in work]}
+            {
+                "at_ms": column.at_ms,
+                "work": [round(item, 1) for item in work],
+                "unknown_rows": sorted({bisect_right(rows, heat.rows[row]) - 1 for row in column.unknown_rows}),
+            }
             for column, work in zip(heat.columns, works, strict=True)
         ],
     }

@@ -166,7 +166,7 @@ def test_the_json_of_the_page_stays_complete(visibility):
         shown, loads = filter_for_user(full, LoadTracker().update(full, 0.0), visibility)
         get = browser_of(cluster, visibility)
         times = {"seconds": 0, "history": []}
-        expected = page_json("name", shown, 0, loads)
+        expected = page_json("name", shown, 0, loads, visibility=visibility)
         assert await get("/api/cluster") | times == expected
         assert await get("/api/summary") | times == expected | {"shards": None}
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from functools import partial
+from itertools import groupby
 from random import Random
 from typing import Any
 
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 
 from shardkv.cli.shard_map.heat import downsample
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.balance.balancer import window_from_report
 from shardkv.shardctrler.balance.heat import (
     MAX_COLUMNS,
     MIN_HOT_WORK,
@@ -23,8 +25,10 @@ from shardkv.shardctrler.balance.heat import (
 )
 from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.client import AccessDenied
+from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Shard
-from shardkv.web.server import heat_routes
+from shardkv.web.server import heat_json, heat_routes
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
 
@@ -146,14 +150,14 @@ def test_many_light_points_are_joined():
 
 
 def test_the_load_of_a_group_ends_when_its_reports_do():
-    loads, shard = LoadStatistics(0), Shard(1, b"", b"")
+    loads, shard = LoadStatistics(0), Shard(1, b"", b"", gid=1)
     loads.add_report(1, Window(1, 1.0, 80.0, 0, {1: ShardLoad(80.0, 7)}), 0)
     assert loads.last_load(shard, 5000) == ShardLoad(80.0, 7)
     assert loads.last_load(shard, 10_000) == ShardLoad(0.0, 7)
     assert (loads.total_work(5000), loads.total_work(10_000)) == (80.0, 0)
     loads.add_report(1, Window(1, 1.0, 3.0, 0, {}), 0)  # This report omits the shard.
     assert loads.last_load(shard, 0) == ShardLoad(3.0, 7)
-    loads.prune([], {1: shard}, 0)
+    loads.prune([], {1: shard}, 10_000)
     assert loads.last_load(shard, 0) == ShardLoad(0.0, 7)
 
 
@@ -168,6 +172,75 @@ async def test_a_load_that_has_ended_disappears_although_a_report_cannot_list_al
     heat = await world.controller.heat(5.0)
     assert max(heat.columns[0].work[-3:]) > 1
     assert [row for row, work in zip(heat.rows, heat.columns[-2].work, strict=True) if work] == [b""]
+
+
+@pytest.mark.parametrize("auto", ["off", "dry-run"])
+def test_a_steady_load_stays_steady_while_its_group_leaves(auto):
+    @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2, auto=auto)
+    async def scenario(world):
+        clerk, shard = world.clerk(), (await world.config()).lookup(b"key")
+        for step in range(350):
+            if step == 175:
+                await world.leave(shard.gid)
+            await clerk.get("key")
+            await asyncio.sleep(0.2)
+        columns = (await world.controller.heat(5.0)).columns[2:]
+        assert len(columns) > 3 and all(4 < sum(column.work) < 6 for column in columns), columns
+        assert not any(column.unknown_rows for column in columns)
+
+    scenario()
+
+
+@pytest.mark.parametrize(("next_ms", "is_unknown"), [(1000, True), (10_000, False)])
+def test_a_group_that_is_told_to_report_rarely_is_not_late(next_ms, is_unknown):
+    loads, report = LoadStatistics(0), pb.LoadReport(gid=1, window_ms=1000)
+    loads.add_report(1, window_from_report(report, config_of(1), 0, next_ms), 0)
+    assert loads.is_unknown(Shard(1, b"", b"", gid=1), 10_000) == is_unknown
+
+
+def test_the_source_of_a_move_reports_the_load_until_the_target_does():
+    loads, moving = LoadStatistics(0), Shard(1, b"", b"", gid=2)
+    loads.add_report(1, Window(1, 1.0, 80.0, 0, {1: ShardLoad(80.0, 0)}), 0)
+    loads.record_latest(1, Window(2, 1.0, 30.0, 0, outgoing={1: 30.0}))
+    assert loads.last_load(moving, 0).work == 30.0
+    loads.add_report(2, Window(2, 1.0, 50.0, 0, {1: ShardLoad(50.0, 0)}), 0)
+    loads.record_latest(1, Window(2, 1.0, 30.0, 0, outgoing={1: 30.0}))
+    assert loads.last_load(moving, 0).work == 50.0
+
+
+@in_world(groups=(1, 2), controllers=1, replicas=1, shards=2, auto="dry-run")
+async def test_the_load_of_a_dead_group_is_unknown_and_that_of_an_idle_one_is_not(world):
+    row = [shard.gid for shard in (await world.config()).in_order].index(2)
+    await asyncio.sleep(30)
+    world.kill(world.of(2)[0])
+    await asyncio.sleep(40)
+    await world.start(world.of(2)[0])
+    await asyncio.sleep(30)
+    heat = await world.controller.heat(5.0)
+    assert [rows for rows, _ in groupby(list(column.unknown_rows) for column in heat.columns)] == [
+        [],
+        [row],
+        [],
+    ]
+    lines = (await Console(world).type("admin", "heat")).output.splitlines()
+    assert "?" in lines[1 - row] and "?" not in lines[row] and lines[-1].startswith("? marks")
+
+
+def test_a_row_is_unknown_if_one_of_its_shards_was_so_for_its_whole_column():
+    heat, shards = HeatMap(), config_of(48).in_order
+    for now_ms, unknown in [(0, {4, 48}), (1000, {1, 4, 48}), (2000, {1, 48})]:
+        list(
+            heat.record(
+                now_ms, shards, lambda _: None, 0.0, is_unknown=lambda shard, ids=unknown: shard.id in ids
+            )
+        )
+    assert heat.columns[0].unknown_rows(heat.grid(shards)[0]) == [23]
+
+
+def test_an_unknown_row_that_a_user_may_not_see_marks_the_row_that_it_joins():
+    heat = pb.HeatReply(rows=[b"", b"secret", b"z"], public_rows=[b"z"])
+    heat.columns.add(work=[0, 0, 0], unknown_rows=[1])
+    assert heat_json(heat, KeyVisibility((b"app/",)))["columns"][0]["unknown_rows"] == [0]
 
 
 def test_readings_miss_no_report_unless_the_map_is_large():
