@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from shardkv.client._async.driver import AsyncDriver
 from shardkv.client.core.commit.turns import call_on_loop
@@ -42,7 +42,8 @@ class AsyncFencedReads(AsyncDriver):
         """
         fence = ReadFence(self._core.read_fences)
         try:
-            while await run_opening(self, partial(fence.open, read_set, deadline)):
+            # An interruption cancels the opening, so that no hold is left.
+            while await self._on_loop_or_undo(partial(fence.open, read_set, deadline), None):
                 result = await read()
                 if await self._on_loop(partial(fence.close, deadline)):
                     return result
@@ -77,11 +78,6 @@ class AsyncFencedReads(AsyncDriver):
             _, reply = await self._submit(*request, READ_TRAFFIC, self._remaining(deadline))
             validation.on_reply(reply)
         return validation.outcome
-
-
-async def run_opening(clerk: AsyncFencedReads, opening: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
-    """Open a read fence on the clerk's event loop. An interruption cancels that, so that no hold is left."""
-    return await clerk._on_loop_or_undo(opening, None)
 
 
 def _compare(body: Body, values: Values) -> Outcome:

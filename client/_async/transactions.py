@@ -25,7 +25,7 @@ from math import inf
 from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from shardkv.client._async.driver import try_acquire
-from shardkv.client._async.fenced_reads import AsyncFencedReads, run_opening
+from shardkv.client._async.fenced_reads import AsyncFencedReads
 from shardkv.client._async.single_keys import AsyncSingleKeys, read_entries
 from shardkv.client._async.snapshots import AsyncSnapshots
 from shardkv.client.core.commit.turns import (
@@ -566,6 +566,12 @@ class AsyncTransactions(AsyncFencedReads, AsyncSnapshots, AsyncSingleKeys):
                 "the transaction was not done before the timeout: its expectations were still being checked"
             ) from error
 
+    async def _open_rerun_fence(self, fence: ReadFence, read_set: ReadSet, deadline: float) -> bool:
+        """Hold back the writers of `read_set`. An interruption cancels that, so that no hold is left."""
+        action = Action.OPEN if read_set.with_deadlines else Action.READ  # Entries are always read anew.
+        opening = partial(fence.open, read_set, deadline, action=action, needs_hold=True)
+        return await self._on_loop_or_undo(opening, None)
+
 
 async def fetch_limits(clerk: AsyncTransactions, timeout: float | None) -> None:
     """Fetch the size limits for a builder, unless they are fresh. Without a reply, the known ones stay."""
@@ -1029,10 +1035,7 @@ class AsyncTransaction(AsyncTransactionBase):
             return False
         fence = self._fence = self._fence or ReadFence(self._clerk._core.read_fences, RETRY_PRIORITIES)
         fence.attempt_seconds = run_seconds
-        read_set = ReadSet.of(body)
-        action = Action.OPEN if read_set.with_deadlines else Action.READ  # Entries are always read anew.
-        open_fence = partial(fence.open, read_set, self._call_deadline(), action=action, needs_hold=True)
-        return await run_opening(self._clerk, open_fence)
+        return await self._clerk._open_rerun_fence(fence, ReadSet.of(body), self._call_deadline())
 
     def _fenced_values(self, keys: list[bytes]) -> dict[bytes, bytes | None] | None:
         """The values that the opening has brought, if it has all of these. That keeps the hold short."""

@@ -4,10 +4,10 @@ GENERATED from `client/_async/fenced_reads.py` by `scripts/unasync.py`: edit tha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from shardkv.client._sync.driver import Driver
 from shardkv.client.core.commit.turns import call_on_loop
@@ -42,7 +42,8 @@ class FencedReads(Driver):
         """
         fence = ReadFence(self._core.read_fences)
         try:
-            while run_opening(self, partial(fence.open, read_set, deadline)):
+            # An interruption cancels the opening, so that no hold is left.
+            while self._on_loop_or_undo(partial(fence.open, read_set, deadline), None):
                 result = read()
                 if self._on_loop(partial(fence.close, deadline)):
                     return result
@@ -77,11 +78,6 @@ class FencedReads(Driver):
             _, reply = self._submit(*request, READ_TRAFFIC, self._remaining(deadline))
             validation.on_reply(reply)
         return validation.outcome
-
-
-def run_opening(clerk: FencedReads, opening: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
-    """Open a read fence on the clerk's event loop. An interruption cancels that, so that no hold is left."""
-    return clerk._on_loop_or_undo(opening, None)
 
 
 def _compare(body: Body, values: Values) -> Outcome:

@@ -266,9 +266,7 @@ _guard = _OtherClusterGuard()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = (
-        "Reset keys, shard map and credentials before each test even if `shardkv_cluster` is overridden."
-    )
+    text = "Reset keys, shard map and credentials before each test even if `shardkv_cluster` is overridden."
     parser.addini(ISOLATE_OVERRIDES, text, type="bool", default=False)
 
 
