@@ -99,6 +99,13 @@ class TypedJson(Generic[V]):
     def __repr__(self) -> str:
         return f"TypedJson({self._type_name})"
 
+    def __getstate__(self) -> dict[str, Any]:
+        """The caller's names cannot be pickled, so a copy gets the forward references as they resolve now."""
+        state: dict[str, Any] = vars(self) | {"_names_of_caller": {}}
+        with suppress(NameError):
+            state["_adapter"] = self._adapter
+        return state
+
     def encode(self, value: V, /) -> bytes:
         """Return the JSON of a value. Raises TypeError or ValueError."""
         check_is_complete(value)

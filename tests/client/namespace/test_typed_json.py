@@ -2,6 +2,7 @@
 
 import json
 import math
+import pickle
 import sys
 from collections import deque
 from dataclasses import dataclass, field
@@ -431,3 +432,20 @@ def test_a_variable_of_the_caller_does_not_hide_a_name_in_an_annotation():
         return TypedJson(LaterPart).decode(json.dumps({"made_on": date}).encode())
 
     assert decode("2000-01-01") == LaterPart(date(2000, 1, 1))
+
+
+class Deferred(BaseModel):
+    model_config = ConfigDict(defer_build=True)
+
+    count: int
+
+
+def test_a_codec_that_is_completed_at_its_first_use_can_be_pickled():
+    for codec, value in [
+        (TypedJson(Deferred), Deferred(count=1)),
+        (TypedJson(list["LaterPart"]), [LaterPart(date(2000, 1, 1))]),
+    ]:
+        assert pickle.loads(pickle.dumps(codec)).decode(codec.encode(value)) == value
+    undefined = pickle.loads(pickle.dumps(TypedJson(list["Undefined"])))  # noqa: F821
+    with pytest.raises(NameError, match="Undefined"):
+        undefined.encode([])
