@@ -27,11 +27,10 @@ class InitialMap:
         for gid in self._groups.keys() - gids:
             admin.join(gid, self._groups[gid], wait=True)
         if joined := gids - self._groups.keys():
-            admin.leave(*joined, wait=True)
-        for start in self._owners:
-            shard = admin.query().shard_for(start)
-            if shard.start != start:
-                admin.split(shard.id, start, wait=True)
+            # A leave would also wait for a snapshot that a test has left open, so only the steps below wait.
+            admin.leave(*joined)
+        for start in sorted(self._owners.keys() - {shard.start for shard in admin.query().shards}):
+            admin.split(start, wait=True)
 
         first, *_ = shards = admin.query().shards
         for shard in shards:

@@ -223,7 +223,7 @@ def layout(cluster):
     found = cluster.admin().query()
     return list(found.groups), [(shard.start, shard.gid) for shard in found.shards]
 
-seen = []
+seen, forgotten_snapshots = [], []
 
 @pytest.fixture(autouse=True, scope="module")
 def restore():
@@ -237,8 +237,11 @@ def test_a_move(shardkv_cluster, restore):
     assert not restore.called
     assert shardkv_cluster.move_shard("k") == 2
     seen.append(layout(shardkv_cluster))
+    forgotten_snapshots.append(shardkv_cluster.clerk().snapshot())
 
 def test_the_same_move_and_other_changes(shardkv_cluster):
+    with forgotten_snapshots.pop() as snapshot:
+        assert snapshot.get("k") is None, "the map is restored without waiting for this snapshot to expire"
     assert layout(shardkv_cluster) == seen[0]
     assert shardkv_cluster.move_shard("k") == 2 and layout(shardkv_cluster) == seen[1]
     admin = shardkv_cluster.admin()
