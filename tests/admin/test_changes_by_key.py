@@ -209,6 +209,7 @@ async def test_bad_input_changes_nothing(world):
         "assign 9 --prefix u/": 1,
         "assign 9 --prefix u/ --dry-run": 1,
         "assign 1": 2,
+        "assign 1 --prefix=": 2,
         "assign 1 --prefix u/ --end z": 2,
         "assign 1 --start u --end u": 2,
         f"assign 1 --start u --end {long_key}": 2,

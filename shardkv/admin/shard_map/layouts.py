@@ -61,6 +61,8 @@ class Assignment(Layout):
         if (prefix is None) == (start is None and end is None):
             raise ValueError("give either a prefix, or a range with a start, an end or both")
         start, end = key_range(start, end, prefix)
+        if prefix is not None and not start:
+            raise ValueError("an empty prefix would move every key: use an empty start for that")
         if end and start >= end:
             raise ValueError(f"the range is empty, because {quote_key(start)} is not below {quote_key(end)}")
         super().__init__((start, end) if end else (start,))
