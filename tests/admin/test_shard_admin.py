@@ -183,10 +183,23 @@ def test_with_access_control_only_an_admin_changes_the_map():
             added = cluster.run("admin", "user", "add", name, "--role", role, "-o", "json")
             tokens[name] = json.loads(added)["token"]
         cluster.run("admin", "access", "enable")
-        shard = cluster.admin().query().shard_for("zz")
+        before, balancing = cluster.admin().query(), cluster.run("admin", "auto")
+        shard = before.shard_for("zz")
+        calls = (
+            lambda admin: admin.split(shard.id, "zz"),
+            lambda admin: admin.split("zz"),
+            lambda admin: admin.split(shard.start),
+            lambda admin: admin.assign(1, prefix="zz"),
+            lambda admin: admin.assign(1, start=shard.start),
+            lambda admin: admin.scatter(["y", "z"]),
+            lambda admin: admin.set_balancer("on"),
+            lambda admin: admin.set_group_count(2),
+        )
         for login in (None, Login("root", tokens["app"]), Login("app", tokens["app"])):
-            with pytest.raises(PermissionDenied):
-                ShardAdmin(cluster.controllers, login=login).split(shard.id, "zz")
+            for call in calls:
+                with pytest.raises(PermissionDenied):
+                    call(ShardAdmin(cluster.controllers, login=login))
+        assert cluster.admin().query() == before and cluster.run("admin", "auto") == balancing
         root = ShardAdmin(cluster.controllers, login=Login("root", tokens["root"]))
         assert root.split(shard.id, "zz", wait=True).changed
 
