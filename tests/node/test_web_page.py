@@ -30,7 +30,7 @@ pytestmark = [
 
 DARKEST_ROW = """const canvas = byId('heat'), x = canvas.width - 1;
     if (byId('picture').hidden) return null;
-    const reds = data.rows.map((_, y) => canvas.getContext('2d').getImageData(x, y, 1, 1).data[0]);
+    const reds = data.rows.map((_, y) => canvas.getContext('2d').getImageData(x, 2 * y + 1, 1, 1).data[0]);
     return byId('keys').children[reds.indexOf(Math.min(...reds))].title"""
 
 
