@@ -41,7 +41,7 @@ DEFAULT_WAIT_SECONDS = 0.5  # After this wait, the client gets the reason, and r
 CLIENT_TIMEOUT_FRACTION = 0.8
 # The minimum and maximum backoff between two polls of the group.
 BACKOFF_SECONDS = (0.005, 0.1)
-FORCE_HINT = "with --force the map changes now, and keys are unavailable until the shard has arrived"
+FORCE_HINT = "with --force a split or merge happens now, and keys are unavailable until the shard has arrived"
 
 
 class SplitMergeGate:

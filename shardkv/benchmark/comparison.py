@@ -40,10 +40,7 @@ class SavedRun:
             return cls(
                 name,
                 figures={figure: _number(document[figure]) for figure in LABELS},
-                by_group={
-                    int(gid): {figure: _number(group[figure]) for figure in GROUP_FIGURES if figure in group}
-                    for gid, group in document["by_group"].items()
-                },
+                by_group={int(gid): _group_figures(group) for gid, group in document["by_group"].items()},
                 throughput=[
                     (_number(part["seconds"]), _number(part["ops_per_s"])) for part in document["timeline"]
                 ],
@@ -54,6 +51,12 @@ class SavedRun:
             raise ValueError(f"it has no field {error}") from None
         except AttributeError, OverflowError, RecursionError, TypeError:
             raise ValueError("its JSON has another structure") from None
+
+
+def _group_figures(group: dict[str, Any]) -> dict[str, float]:
+    """A group that has served nothing has no latency."""
+    names = GROUP_FIGURES if group["ops_per_s"] else ("ops_per_s",)
+    return {name: _number(group[name]) for name in names if name in group}
 
 
 def _number(value: Any) -> float:

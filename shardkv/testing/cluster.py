@@ -263,7 +263,7 @@ class ThrowawayCluster:
         elif gid is None:
             gid = 1
         if gid and gid not in self.cluster().gids():
-            raise ValueError(f"the cluster has no group {gid!r}")
+            raise ValueError(f"the cluster has no group {gid!r}: give a group's number, or a key as `key=`")
         deadline = time.monotonic() + ELECTION_SECONDS
         while time.monotonic() < deadline:
             if leader := LoopCall(background_loop(), partial(self._find_leader, gid)).start().result():

@@ -117,6 +117,16 @@ async def test_scatter_leaves_unpinned_pieces_with_protected_boundaries(world):
 
 
 @three_groups
+async def test_a_scatter_that_only_unpins_does_not_claim_that_nothing_was_left_to_do(world):
+    admin = await new_admin(world)
+    await admin.scatter(KEYS, wait=True)
+    assert (await admin.scatter(KEYS)).warnings == (arranger.ALREADY_MADE,)
+    await admin.assign(2, start="u/4", end="u/6")
+    assert (await admin.scatter(KEYS)).warnings == ()
+    assert not balancer(world).pinned
+
+
+@three_groups
 async def test_controllers_of_the_previous_level_scatter_with_a_warning(world):
     admin = await new_admin(world)
     with mock.patch("shardkv.shardctrler.machine.PROTECTION_LEVEL", 1000):

@@ -135,6 +135,15 @@ def test_a_shard_may_move_on_once_it_was_seen_at_its_target(num, awaited, is_und
     assert bool(superseded.reason) == is_undone
 
 
+@pytest.mark.parametrize("is_own", [True, False])
+def test_a_repeated_command_follows_only_the_moves_of_its_own_shards(is_own):
+    superseded = SupersededMoves([], 5, (), concerns=lambda shard: is_own)
+    for num, gid in (5, 2), (6, 3):
+        shard = Shard(1, b"", b"", gid)
+        superseded.update(Overview(Config(num, by_id={1: shard}, _ordered=[shard])), {1})
+    assert bool(superseded.reason) == is_own
+
+
 @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
 async def test_a_move_that_has_finished_is_not_undone_by_the_next_one(world):
     shard = await fill(world)

@@ -47,6 +47,11 @@ def test_the_table_has_each_run_with_its_ratios_to_the_first():
     } <= {" ".join(line.split()) for line in result.stdout.splitlines()}
 
 
+def test_a_group_that_served_nothing_has_no_latency():
+    idle = AFTER | {"by_group": {"1": {"ops_per_s": 0.0, "p99_ms": 0.0}, "2": GROUP}}
+    assert "group 1 p99 ms 4.00 - -" in " ".join(compare(AFTER, idle).stdout.split())
+
+
 def test_differing_settings_and_an_interruption_cause_warnings():
     other = AFTER | {"settings": {"keys": 10, "value_size": 1000}, "interrupted": True}
     result = compare(BEFORE, other, options=("-o", "json"))

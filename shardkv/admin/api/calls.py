@@ -198,7 +198,7 @@ class ChangeCall:
     ) -> MapChange:
         if self.wait:
             awaited = awaited_shards(changes, concerns)
-            superseded = SupersededMoves(changes, num, self._leaving)
+            superseded = SupersededMoves(changes, num, self._leaving, concerns)
             outcome = await self._wait(
                 session, timeout, lambda overview: superseded.update(overview, awaited.ids), awaited
             )

@@ -55,6 +55,7 @@ class Arranger:
         self._config = Config()  # The latest map that was read.
         self._changes: list[Change] = []
         self._last_num = 0  # The last configuration that this run has made.
+        self._has_unpinned = False
         self._warnings: set[str] = set()
 
     async def arrange(self, layout: Layout) -> tuple[int, list[Change]]:
@@ -65,7 +66,7 @@ class Arranger:
             if not self._last_num:
                 raise
             raise PartlyArranged(self._last_num, error) from None
-        if not self._changes:
+        if not self._changes and not self._has_unpinned:
             self._warn(ALREADY_MADE)
         return self._last_num or self._config.num, self._changes
 
@@ -119,6 +120,7 @@ class Arranger:
             await self._read_map()  # The balancer may have split or moved the shard before the pin.
         if pinned is not None and (must_move or shard.id in pinned):
             await self._pin(shard, False)  # This also ends the protection of its start.
+            self._has_unpinned = True
             if not await self._protect_start(shard):
                 self._warn_once(UNPROTECTED)
         shard = self._config.lookup(piece.start)

@@ -5,17 +5,27 @@ The wait still ends once every shard is served, but the command must not report 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from shardkv.observe.collecting.overview import Overview
-from shardkv.shardctrler.shard_map import Change, Gid, ShardId
+from shardkv.shardctrler.shard_map import Change, Gid, Shard, ShardId
 
 
 class SupersededMoves:
-    """Follows the moves in `changes`, which end with configuration `num`, and the groups that are `leaving`."""
+    """Follows the moves in `changes`, which end with configuration `num`, and the groups that are `leaving`.
 
-    def __init__(self, changes: Collection[Change], num: int, leaving: Collection[Gid]) -> None:
+    `concerns` selects the shards that the command is about. None means all.
+    """
+
+    def __init__(
+        self,
+        changes: Collection[Change],
+        num: int,
+        leaving: Collection[Gid],
+        concerns: Callable[[Shard], bool] | None = None,
+    ) -> None:
         self._num = num
+        self._concerns = concerns
         self._leaving = leaving
         # The target, the shard and the epoch of each unfinished move, by first key, as a merge retires an id.
         self._moves = {
@@ -24,7 +34,7 @@ class SupersededMoves:
             for move in change.moves
             if move.target
         }
-        # A repeated command has changed nothing, and follows the moves that are running when it begins.
+        # A repeated command has changed nothing, and follows the moves of its shards that are running.
         self._adopts_moves = not changes
         self.reason = ""  # The first effect of a later change that was seen, if there is one.
 
@@ -40,7 +50,7 @@ class SupersededMoves:
         if self.reason or config.num < self._num:
             return
         if self._adopts_moves:
-            shards = [config.by_id[id] for id in awaited]
+            shards = filter(self._concerns, (config.by_id[id] for id in awaited))
             self._moves = {shard.start: (shard.gid, shard.id, shard.epoch) for shard in shards}
             self._adopts_moves = False
         for gid in self._leaving:

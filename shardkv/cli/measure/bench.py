@@ -322,14 +322,17 @@ def bench(
 
     The command changes only its own keys, which contain a random name or that of --keep. Unless you give
     --keep, it deletes them at the end, and merges the shards that automatic balancing has split for them.
-    By default, it chooses its keys so that each group gets the same number. It warns if the load is uneven.
+    By default, it chooses its keys so that each group gets the same number, as far as the map allows that. It
+    warns if the load is uneven.
 
     \b
     Example:
       shardkv bench --workload b --clients 200 --seconds 30
     """
-    if compare and (len(files) < 2 or clean is not None):
-        raise click.UsageError("--compare needs at least two files, and cannot be combined with --clean")
+    if compare and clean is not None:
+        raise click.UsageError("--compare cannot be combined with --clean")
+    if compare and len(files) < 2:
+        raise click.UsageError("--compare needs at least two files")
     if files and not compare:
         raise click.UsageError(f"unexpected argument {files[0]}: files are only for --compare")
     if plot_file is not None and clean is None:

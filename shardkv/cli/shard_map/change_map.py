@@ -148,7 +148,7 @@ def _change_map(
             print_changes(changed)
         outcome = WaitOutcome()
         cost = MoveCost(changed, made_at, outgoing)
-        superseded = SupersededMoves(changed, num, leaving)
+        superseded = SupersededMoves(changed, num, leaving, concerns)
         if wait:
             map_wait = MapWait(session, awaited_shards(changed, concerns), timeout, wait_timeout, is_limited)
             outcome = await _wait_with_progress(map_wait, leaving, output, cost, superseded)
