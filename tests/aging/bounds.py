@@ -33,6 +33,7 @@ MAX_LENGTHS = {
     "Log._entries": MAX_LOG_ENTRIES,
     "MembershipHistory._history": MAX_LOG_ENTRIES,  # The changes of members that are in the log.
     "ChangeBuffer._items": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
+    "ChangeBuffer._commits": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,  # They go with their items.
     "ChangeBuffer._terms": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
     "LeaderReads.sent_at": MAX_TIMED_BROADCASTS,
     "OlderCopyDetector._reported": 2,  # A leader keeps its last report to each follower.
@@ -40,6 +41,7 @@ MAX_LENGTHS = {
     "HeatMap._means": 32,  # It has one mean for each bit in the number of a column's readings.
     "TouchRing._hashes": 2 * touches.PAGE_BYTES,
     "LoadStatistics.windows": 2,  # Each group has a deque with a maximum length.
+    "LoadStatistics._latest": 2,  # Each group that still reports has one report there.
     "LoadStatistics.peaks": 104,  # Twice the shards, and 100 more.
 }
 MAX_COSTS = {
@@ -47,6 +49,7 @@ MAX_COSTS = {
     # These read the load reports that are kept, of which a young cluster has fewer.
     "loop in LoadStatistics.migration_partners": 3 * OPTIONS.max_windows,
     "loop in ClusterView._detect_slow_groups": OPTIONS.max_windows + 1,
+    "loop in _distance_seconds": OPTIONS.max_windows + 1,
     "loop in _latencies": OPTIONS.max_windows + 1,
     "loop in _sustained_latency": OPTIONS.max_windows + 1,
 }
