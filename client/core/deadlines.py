@@ -88,10 +88,16 @@ class DeadlineSweeper:
         """Sweep until the table is empty. A new part (`ClerkCore.submit_internal`) must give its deadline."""
         self.next_part_deadline = min(self.next_part_deadline, part_deadline)
         if self.timer is None:
-            self.timer = self._loop.call_later(SWEEP_SECONDS, self._sweep)
+            self._schedule(SWEEP_SECONDS)
 
     def stop(self) -> None:
         cancel(self.timer)
+
+    def _schedule(self, seconds: float) -> None:
+        """Sweep after that time, or never if it is `inf`."""
+        now = self._loop.time()
+        self.timer = self._loop.call_later(seconds, self._sweep) if seconds < inf else None
+        self._dispatcher.pauses.expect_timer(now + seconds, now)
 
     def _sweep(self) -> None:
         """End the operations whose deadline has passed or whose caller was cancelled."""
@@ -123,7 +129,7 @@ class DeadlineSweeper:
         self._dispatcher.route_all(unparked)
         self._dispatcher.report_overdue_replies(now)
         seconds = SWEEP_SECONDS * (1 + len(outstanding) // SWEEP_OPERATIONS)
-        self.timer = self._loop.call_later(seconds, self._sweep) if outstanding else None
+        self._schedule(seconds if outstanding else inf)
         self._slow_calls.on_sweep(now)
 
     def expire(self, operation: Operation) -> None:

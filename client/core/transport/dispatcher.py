@@ -42,6 +42,7 @@ from shardkv.client.core.orphans import RangeDelete
 from shardkv.client.core.transport.batcher import Batcher, LoadBatcher
 from shardkv.client.core.transport.lanes import TTL_KINDS, LaneSelector, update_lane
 from shardkv.client.core.transport.options import BatcherOptions
+from shardkv.client.core.transport.pauses import PauseDetector
 from shardkv.client.core.transport.replica_selector import ReplicaSelector
 from shardkv.client.core.transport.router import HEDGE_SECONDS, Router
 from shardkv.client.errors import DeadlineExceeded, Unavailable, with_certificate_reason
@@ -84,6 +85,7 @@ class Dispatcher:
         self.lanes = LaneSelector(router.lookup)
         self.batchers: dict[tuple[Gid, int], Batcher] = {}  # Keyed by group and lane.
         self.active_batchers = 0
+        self.pauses = PauseDetector()
         self.full_groups: set[Gid] = set()  # Their last reply to writes has rejected one for lack of space.
         self._unrouted: list[Operation] = []  # The remaining operations of `route_all`. The last one is next.
         self._is_routing = False

@@ -24,6 +24,7 @@ from shardkv.client.core.operations import GroupClocks, Operation, TransactionOp
 from shardkv.client.core.requests import quoted
 from shardkv.client.core.transport.flow_control import FlowControl
 from shardkv.client.core.transport.options import BatcherOptions
+from shardkv.client.core.transport.pauses import PauseDetector
 from shardkv.client.core.transport.replica_selector import ReplicaSelector
 from shardkv.client.core.transport.router import Router
 from shardkv.client.core.transport.sections import Sections, check_reply_shape, kind_of
@@ -110,6 +111,7 @@ class ReplyListener(Protocol):
     router: Router
     clocks: GroupClocks
     full_groups: set[Gid]
+    pauses: PauseDetector
 
     def on_wrong_group(self, shard: int, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         """Record that group `gid` does not serve the shard, and redirects to group `hint` (0 for none)."""
@@ -209,7 +211,11 @@ class ReplyHandler:
             self._certificate_rejection = ""
             if code is Code.OK:
                 self._flow.base_latency = frames.base_latency_of(replies)
-                self._flow.on_reply(sent_at, self._clock(), len(operations), size)
+                now = self._clock()
+                if self._clerk.pauses.has_paused(sent_at, now):
+                    self._flow.last_reply_at = now  # This reply's latency says nothing about the group.
+                else:
+                    self._flow.on_reply(sent_at, now, len(operations), size)
                 self._replicas.on_success(address)
                 self._clerk.clocks.observe(self._gid, clock_ms, self._kind == frames.WRITE)
                 delivery = partial(self._on_results, sections, len(body), replies)
