@@ -1,7 +1,7 @@
 """Notices that this process has stood still, so that flow control does not blame a group for a late reply.
 
-A long garbage collection or a blocking call in an event loop delays the replies that are on their way. If their
-latency counted, the clerk would shed calls that a healthy group could serve at once. This module reads no clock.
+A long garbage collection or a blocking call in an event loop delays the replies that are on their way. If
+their latency counted, the clerk would shed calls that a healthy group could serve at once.
 """
 
 from __future__ import annotations
