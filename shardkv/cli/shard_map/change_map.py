@@ -409,10 +409,10 @@ def move(shard: int, gid: int, **options: Any) -> None:
 @_change_options
 @handle_errors
 def assign(gid: int, prefix: str | None, start: str | None, end: str | None, **options: Any) -> None:
-    """Give a prefix or a range of keys to a group, and pin it there.
+    """Give a prefix or a range of keys to a group.
 
-    The command splits at both ends of the range, and moves the shards between them. It can be repeated, which
-    also finishes an interrupted run.
+    The command splits at both ends of the range, moves the shards between them, and pins them. It can be
+    repeated, which also finishes an interrupted run.
 
     \b
     Examples:
@@ -432,7 +432,7 @@ def assign(gid: int, prefix: str | None, start: str | None, end: str | None, **o
 @_change_options
 @handle_errors
 def scatter(keys: tuple[str, ...], **options: Any) -> None:
-    """Split at several keys, and spread the pieces over the groups.
+    """Split at several keys, and spread the pieces.
 
     Each key begins a piece, and the last piece ends where its shard does. The groups get the pieces in turn,
     beginning after the group that has the keys below the first one. The pieces end up unpinned, even if they
