@@ -130,6 +130,7 @@ async def test_the_timeout_covers_all_attempts_of_a_call_that_conflicts(world: W
     writing = asyncio.ensure_future(write())
     # Several callers, because those of one clerk also wait for their turn at the key.
     await asyncio.gather(*(check(reader.read_atomic([LOW, HIGH], timeout=TIMEOUT)) for _ in range(4)))
+    reader._pause_reports()  # As with servers of 0.18, `execute` then reads its keys first.
     execute = reader.atomic().add(LOW).add(HIGH).execute(timeout=TIMEOUT)
     assert await seconds_of(execute, must_fail=True) <= TIMEOUT + TOLERANCE
     writing.cancel()

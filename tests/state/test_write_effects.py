@@ -87,7 +87,7 @@ def test_a_transaction_is_evaluated_as_in_the_last_release(is_full):
 
         outcome = evaluate(Body(writes=writes), reader(new_reads), None, MAX_VALUE, is_full)
         expected = oracle(writes, reader(old_reads), MAX_VALUE)
-        assert astuple(outcome) == expected
+        assert astuple(outcome)[: len(expected)] == expected  # That release lacks the later fields.
         assert new_reads == old_reads, "reads are charged to the work budget, on which replicas must agree"
         # A replica recognizes an unchanged value by its identity, and then keeps the key's lock holder.
         assert [value is stored.get(key) for key, value in outcome.changes.items()] == [

@@ -309,9 +309,10 @@ def test_a_transaction_that_cannot_wait_on_overtakes_the_line(way):
         began = world_time()
         if way == "one attempt":
             await clerk.transactional(attempts=1)(count_up)()
+            assert 0.5 <= world_time() - began < 1.0
         else:
             assert await clerk.namespace("h").pop("ot") is not None
-        assert 0.5 <= world_time() - began < 1.0
+            assert world_time() - began < 0.5  # The line is ordered by deadlines, and the others have none.
         await asyncio.gather(*ahead)
 
     scenario()

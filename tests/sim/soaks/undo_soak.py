@@ -123,7 +123,7 @@ class Scenario:
         assert {key: values[key] for key in rivals_writes} == rivals_writes, "a later write was replaced"
         if is_undone:
             assert values == dict.fromkeys(KEYS, b"right") | rivals_writes
-            for key in set(KEYS) - rivals_writes.keys():
+            for key in sorted(set(KEYS) - rivals_writes.keys()):
                 assert await clerk.ttl(key) > LONG_TTL / 2 and (await clerk.ttl(key) == inf) == (not ttls[key])
             self.counts["mistakes undone"] += 1
             await self.stop_a_group()
