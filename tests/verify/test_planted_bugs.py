@@ -87,6 +87,12 @@ async def undo_delete_later(clerk, key):
     return await REAL.delete(clerk, key)
 
 
+async def repeat_transfer(clerk, body, timeout):
+    """Each of the two is atomic, so that no reader can also see half of one."""
+    await REAL._transact(clerk, body, timeout)
+    return await REAL._transact(clerk, body, timeout)
+
+
 def transfer_with(times_first, times_second):
     async def transact(clerk, body, timeout):
         for (kind, key, amount), times in zip(body.writes, (times_first, times_second), strict=True):
@@ -109,7 +115,7 @@ BUGS = {
     "undone delete": (Kind.DELETED_KEY, "delete", undo_delete_later),
     "half transfer": (Kind.HALF_TRANSACTION, *transfer_with(1, 0)),
     "lost transfer": (Kind.LOST_TRANSACTION, *transfer_with(0, 0)),
-    "repeated transfer": (Kind.DUPLICATE_TRANSACTION, *transfer_with(2, 2)),
+    "repeated transfer": (Kind.DUPLICATE_TRANSACTION, "_transact", repeat_transfer, is_transfer),
 }
 
 
