@@ -80,7 +80,7 @@ def test_a_command_on_a_range_imports_only_its_part_of_the_clerk(shardkv_cluster
     loaded = imported_by("scan", **shardkv_cluster.environment)
     assert {name for name in loaded if name.startswith("shardkv.client._sync.")} == {
         f"shardkv.client._sync.{part}"
-        for part in ("driver", "single_keys", "snapshots", "transactions", "keys")
+        for part in ("driver", "fenced_reads", "single_keys", "snapshots", "transactions", "keys")
     }
 
 

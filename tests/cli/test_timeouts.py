@@ -24,6 +24,7 @@ TIMEOUT = "0.05"
 MAX_SECONDS = 4.0
 
 ARGUMENTS = {
+    "admin assign": "1 --prefix p",
     "admin auto": "off",
     "admin join": "2 127.0.0.1:1",
     "admin leave": "1",
@@ -42,6 +43,7 @@ ARGUMENTS = {
     "admin quota set": "--prefix p --operations 1000",
     "admin rebuild-map": "ADDRESS",
     "admin revoke": "--list",
+    "admin scatter": "m",
     "admin split": "1 m",
     "admin transfer-leader": "1",
     "admin tx resolve": "00-1",
