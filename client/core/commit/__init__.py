@@ -5,7 +5,6 @@ transaction spans several groups. What a program does before the commit is in `c
 
     coordinator.py   runs two-phase commit
     participants.py  splits a transaction into parts, whose sizes `part_sizes.py` limits, and counts the votes
-    results.py       gathers the results of the writes from the votes
     gates.py         lets the caller read other keys while those of the commit are locked
     turns.py         waits for a turn at contended keys, with the help of `covers.py` and `pollers.py`
 

@@ -51,11 +51,11 @@ from shardkv.client.core.commit.participants import (
     Decision,
     PartSession,
     Share,
+    VotedResults,
     merge_bodies,
     span_of,
     split_to_fit,
 )
-from shardkv.client.core.commit.results import VotedResults
 from shardkv.client.core.commit.turns import Reservation, ReservationClient, footprint_of
 from shardkv.client.core.operations import (
     ABANDON_SECONDS,

@@ -15,8 +15,7 @@ An operation passes these files in order:
 
 If the cached map is wrong, `reported_shards.py` remembers the shards that a group serves with other boundaries.
 A lone blocking caller skips the batcher for its first attempt, and sends it from its own thread (`direct.py`).
-`slow_calls.py` warns of calls that wait long, and `pauses.py` notices that this process has stood still.
-`options.py` has the tuning values.
+`slow_calls.py` warns of calls that wait long, and `options.py` has the tuning values.
 
 It may import `client/core/`, `client/errors.py`, `shardctrler/` and `wire/`.
 """

@@ -40,9 +40,9 @@ from shardkv.client.core.operations import (
 )
 from shardkv.client.core.orphans import RangeDelete
 from shardkv.client.core.transport.batcher import Batcher, LoadBatcher
+from shardkv.client.core.transport.flow_control import PauseDetector
 from shardkv.client.core.transport.lanes import TTL_KINDS, LaneSelector, update_lane
 from shardkv.client.core.transport.options import BatcherOptions
-from shardkv.client.core.transport.pauses import PauseDetector
 from shardkv.client.core.transport.replica_selector import ReplicaSelector
 from shardkv.client.core.transport.router import HEDGE_SECONDS, Router
 from shardkv.client.errors import DeadlineExceeded, Unavailable, with_certificate_reason

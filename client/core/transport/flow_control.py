@@ -20,6 +20,8 @@ from math import inf
 from shardkv.client.core.transport.options import BatcherOptions
 from shardkv.wire.util.rtt import update_min_rtt
 
+PAUSE_SECONDS = 1.0  # A timer that is later than this shows a pause. A busy event loop is far less late.
+
 
 class FlowControl:
     """The measurements of one batcher, and the limits that follow from them."""
@@ -230,3 +232,29 @@ class FlowControl:
         # A backlog that has only just begun says little about a distant deadline.
         horizon = self._options.forecast_horizon * (now - self._backlog_since)
         return wait if remaining <= horizon else 0.0
+
+
+class PauseDetector:
+    """Notices that this process has stood still, so that a group is not blamed for a late reply.
+
+    A long garbage collection or a blocking call in an event loop delays the replies that are on their way. If
+    their latency counted, the clerk would shed calls that a healthy group could serve at once. This watches one
+    periodic timer, which must run whenever frames are in flight.
+    """
+
+    def __init__(self) -> None:
+        self._due_at = inf
+        self._resumed_at = -inf  # When the last pause was noticed.
+
+    def expect_timer(self, due_at: float, now: float) -> None:
+        """Record when the timer fires next, or `inf` if it stops."""
+        self._check(now)
+        self._due_at = due_at
+
+    def has_paused(self, since: float, now: float) -> bool:
+        self._check(now)  # After a pause, replies are handled before the overdue timer.
+        return self._resumed_at > since
+
+    def _check(self, now: float) -> None:
+        if now - self._due_at > PAUSE_SECONDS:
+            self._due_at, self._resumed_at = inf, now

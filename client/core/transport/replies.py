@@ -22,9 +22,8 @@ from typing import Protocol
 from shardkv.client.core.operation_table import OperationTable
 from shardkv.client.core.operations import GroupClocks, Operation, TransactionOperation, WaitCause
 from shardkv.client.core.requests import quoted
-from shardkv.client.core.transport.flow_control import FlowControl
+from shardkv.client.core.transport.flow_control import FlowControl, PauseDetector
 from shardkv.client.core.transport.options import BatcherOptions
-from shardkv.client.core.transport.pauses import PauseDetector
 from shardkv.client.core.transport.replica_selector import ReplicaSelector
 from shardkv.client.core.transport.router import Router
 from shardkv.client.core.transport.sections import Sections, check_reply_shape, kind_of

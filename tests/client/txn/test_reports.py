@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client.core.commit.results import VotedResults
+from shardkv.client.core.commit.participants import VotedResults
 from shardkv.client.errors import OutcomeUnknown
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.features import Feature

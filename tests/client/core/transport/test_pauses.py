@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.client.core.transport.pauses import PAUSE_SECONDS, PauseDetector
+from shardkv.client.core.transport.flow_control import PAUSE_SECONDS, PauseDetector
 from tests.sim.world import in_world
 
 
