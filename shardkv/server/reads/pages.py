@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import islice, repeat
+from itertools import islice
 from typing import Protocol
 
 from shardkv.state import layout
@@ -41,6 +41,7 @@ from shardkv.wire.util.time_slice import TimeSlice
 SCAN_PAGE_BYTES = 1 << 20
 SCAN_PAGE_PAIRS = 4096
 COUNT_PAGE_KEYS = 32_768  # The limit for one page of a count. So many small keys take about one time slice.
+MIN_KEYS_FOR_SEEK = 32  # Reading the expiry entries of so many keys costs more than one seek in their range.
 
 
 class RangeReads(Protocol):
@@ -126,19 +127,31 @@ def _wire_entry(
 
 
 def _page_of_entries(machine: PageSource, descriptor: ShardDescriptor, page: bytes) -> bytes:
-    finished, cursor, pairs = frames.unpack_page(page)
-    keys = [key for key, _ in pairs]
+    finished, cursor, keys, values = frames.unpack_columns(page)
+    if not keys:
+        return page
+    first, last = sorted((keys[0], keys[-1]))
     low = high = b""  # The stored values between these bounds have a version that no floor lifts.
-    if keys and machine.has_versions and descriptor.floors:
-        low, high = bounds_from_version(highest_floor(descriptor.floors, min(keys), max(keys)) + 1)
+    if machine.has_versions and descriptor.floors:
+        low, high = bounds_from_version(highest_floor(descriptor.floors, first, last) + 1)
+    lacks_ttls = len(keys) >= MIN_KEYS_FOR_SEEK and _lacks_ttls(machine, first, last)
+    expiry_entries = [None] * len(keys) if lacks_ttls else machine.expiry.entries(keys)
     entries = []
-    for (key, stored), expiry_entry in zip(pairs, machine.expiry.entries(keys), strict=True):  # Hot path.
+    for key, stored, expiry_entry in zip(keys, values, expiry_entries, strict=True):  # Hot path.
         if expiry_entry is None and low <= stored < high and len(stored) >= HEADER_BYTES:
             entry = PLAIN_HEADER + stored[VERSION_AND_VALUE]  # An entry ends as the stored value does.
         else:
             entry = pack_entry(_wire_entry(machine, descriptor, key, stored, expiry_entry))
-        entries.append((key, entry))
-    return frames.pack_page(finished, cursor, entries)
+        entries.append(entry)
+    return frames.pack_columns(finished, cursor, keys, entries)
+
+
+def _lacks_ttls(machine: PageSource, first: bytes, last: bytes) -> bool:
+    """Whether a short search shows that no key from `first` to `last` has a TTL."""
+    try:
+        return not any(machine.engine.keys(*layout.expiry_range(first, last + b"\0"), in_pieces=True))
+    except TooManyTombstones:
+        return False
 
 
 def scan_page(
@@ -164,11 +177,13 @@ def scan_page(
         found: Iterator[tuple[bytes, bytes]] = (
             (item, pack_ttl(machine.expiry.ttl_of(entry))) for item, entry in expiry_entries
         )
+        keys, stored, next_key = _take_pairs(found, limit, max_bytes, time)
     elif flags & KEYS_ONLY:
-        found = zip(machine.engine.keys(low, high, in_pieces=True), repeat(b""))
+        keys, next_key = _take_keys(machine.engine, low, high, limit, max_bytes, time)
+        stored = [b""] * len(keys)
     else:
         found = machine.engine.scan(low, high, in_pieces=True)
-    keys, stored, next_key = _take_pairs(found, limit, max_bytes, time)
+        keys, stored, next_key = _take_pairs(found, limit, max_bytes, time)
     values = values_in(stored, machine.has_versions and flags != ENTRIES)
     if next_key is not None:
         return frames.pack_columns(False, next_key, keys, values), len(keys)
@@ -216,6 +231,24 @@ def _take_pairs(
         free_bytes -= len(item) + len(stored)
     following = next(found, None)
     return keys, values, None if following is None else following[0][1:]
+
+
+def _take_keys(
+    engine: RangeReads, low: bytes, high: bytes, limit: int, max_bytes: int, time: TimeSlice | None
+) -> tuple[list[bytes], bytes | None]:
+    """Like `_take_pairs` without values. It reads batches, so it may exceed `max_bytes` by one of those."""
+    time = time or TimeSlice()
+    limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
+    free_bytes = min(max_bytes, SCAN_PAGE_BYTES)
+    items: list[bytes] = []
+    following = None
+    for batch in engine.key_batches(low, high, lambda: min(time.batch_steps, limit + 1 - len(items))):
+        items.extend(batch)
+        free_bytes -= sum(map(len, batch))
+        if len(items) > limit or ((time.has_elapsed() or free_bytes <= 0) and len(items) > 1):
+            following = items.pop()[1:]
+            break
+    return [item[1:] for item in items], following
 
 
 def count_page(

@@ -21,7 +21,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import unpack_entry
 from shardkv.wire.kv.frames import ENTRIES, GET, PUT, RANGE, RANGE_BACK, Status, pack_range
 from shardkv.wire.kv.key_ranges import KeyRanges
-from shardkv.wire.util.time_slice import SLICE_MS, TimeSlice
+from shardkv.wire.util.time_slice import MAX_BATCH_STEPS, SLICE_MS, TimeSlice
 from tests.server.one_replica import SLOW_READ_SECONDS, OneReplica, read_frame, read_section, sections_in
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import write
@@ -61,6 +61,22 @@ def test_a_page_whose_time_is_up_still_has_one_key():
     assert list(frames.unpack_page(slow_scan(RANGE))[2]) == PAIRS[:1]
     assert list(frames.unpack_page(slow_scan(RANGE_BACK))[2]) == PAIRS[-1:]
     assert frames.unpack_tally(slow_scan(RANGE, frames.COUNT)) == (False, b"b", 1)
+    assert frames.unpack_columns(slow_scan(RANGE, frames.KEYS_ONLY)) == (False, b"b", [b"a"], [b""])
+
+
+@pytest.mark.parametrize("limit", [0, 1, 2, 3, 4, 70, 199, 200, 201])
+def test_a_page_of_keys_ends_where_the_page_of_their_pairs_does(limit):
+    replica = OneReplica([(b"a%03d" % number, b"") for number in range(200)])
+    assert scan(replica, RANGE, limit, 1 << 20, frames.KEYS_ONLY) == scan(replica, RANGE, limit, 1 << 20)
+
+
+@pytest.mark.parametrize("max_bytes", [1, 5, 6, 500])
+def test_a_page_of_keys_exceeds_its_size_by_less_than_one_batch(max_bytes):
+    keys = [b"a%03d" % number for number in range(400)]
+    page = scan(OneReplica([(key, VALUE) for key in keys]), RANGE, 0, max_bytes, frames.KEYS_ONLY)
+    is_last, cursor, found, _ = frames.unpack_columns(page)
+    assert not is_last and [*found, cursor] == keys[: len(found) + 1]
+    assert max(1, max_bytes // 5 - 1) <= len(found) < max_bytes // 5 + MAX_BATCH_STEPS
 
 
 def test_a_count_ends_at_its_limit():
