@@ -5,6 +5,7 @@
     c<index>                   the retained changes of a log entry (`change_log.py`)
     d<key>                     client data (`values.py`), in key order, so that a split moves nothing
     r, r<slot>                 the head and the pages of the ring of recent touches (`touches.py`)
+    rr<number>                 a touch of a whole range, by its number in that ring
     s<shard><session>          session entries, for the deduplication of retries
     t<shard><session><number>  two-phase commit participants
     j<shard><position>         the journal of a shard that is migrating out (`journal.py`)
@@ -38,6 +39,7 @@ CHANGE_LOG = b"mchanges"  # The retention rule, and the state of the change log.
 CHANGE_LOG_TAIL = b"mchanged"  # The part of that state which changes with every row.
 BARRIER = b"mbarrier"
 TOUCHES = b"r"
+ALL_TOUCHED_RANGES = (b"rr", b"rs")  # All slots of the ring's pages are lower.
 ALL_BARRIERS = (BARRIER, BARRIER + b"\xff")
 ALL_METADATA = (b"m", b"n")
 ALL_SESSIONS = (b"s", b"t")
@@ -98,6 +100,10 @@ def barrier_index(item: bytes) -> int:
 
 def touch_key(slot: int) -> bytes:
     return TOUCHES + slot.to_bytes(2, "big")
+
+
+def touched_range_key(number: int) -> bytes:
+    return b"rr" + number.to_bytes(8, "big")
 
 
 def session_key(shard: int, session: bytes) -> bytes:

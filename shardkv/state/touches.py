@@ -10,6 +10,10 @@ That expectation never holds wrongly. It fails needlessly if the ring has droppe
 collide, or if the ring has *restarted*. It restarts whenever keys may have changed outside this group's log: at
 the arrival of a shard, a restore or a recovery. A position names its group, so it does not survive a move.
 
+From `Feature.LARGE_DELETES` on, a large page of a range deletion is one touch, because hashing its keys would
+be most of its cost. The group keeps the first and the last key of the last `RANGES` such pages. So they also
+touch the absent keys between those two.
+
 The ring is stored in a fixed set of pages that are overwritten in turn, so it leaves no tombstones. A batch of
 entries writes each page once, and the result does not depend on how the entries were batched.
 """
@@ -18,25 +22,44 @@ from __future__ import annotations
 
 import struct
 from array import array
+from bisect import bisect_left
 from hashlib import blake2b
 from itertools import count
+from typing import NamedTuple
 
 from shardkv.state import layout
 from shardkv.storage.engine import WriteBatch
 
-# These three decide which expectations hold, so they are part of the format.
+# These four decide which expectations hold, so they are part of the format.
 PAGE_TOUCHES = 64
 PAGES = 2048
+RANGES = 128  # So many large pages have about as many keys as the ring, or more.
 HASH_BYTES = 8
 PAGE_BYTES = PAGE_TOUCHES * HASH_BYTES
 HEAD = struct.Struct(">QQQ")  # The fields are the gid, the number at the last restart, and the touches since.
 POSITION = struct.Struct(">QQ")  # The fields are the gid and the number of the next touch.
+RANGE_HEAD = struct.Struct(">QI")  # The fields are the number of the touch and the length of the first key.
 SEARCHED_TOUCHES = 256  # A lookup searches up to this many recent hashes, and otherwise uses an index.
 
 
 def _hash_of(key: bytes) -> bytes:
     """A user who could construct a collision would learn through its own key when another user's is deleted."""
     return blake2b(key, digest_size=HASH_BYTES).digest()
+
+
+class TouchedRange(NamedTuple):
+    number: int  # The number of its touch, as in a position.
+    first: bytes
+    last: bytes
+
+    def pack(self) -> bytes:
+        return RANGE_HEAD.pack(self.number, len(self.first)) + self.first + self.last
+
+    @classmethod
+    def unpack(cls, data: bytes) -> TouchedRange:
+        number, first_length = RANGE_HEAD.unpack_from(data)
+        keys = data[RANGE_HEAD.size :]
+        return cls(number, keys[:first_length], keys[first_length:])
 
 
 class TouchRing:
@@ -54,6 +77,16 @@ class TouchRing:
         # The number of each hash's last touch, among the first `_indexed_count`. Only `_index` updates these.
         self._last_touches: dict[int, int] = {}
         self._indexed_count = 0
+        self._ranges = [TouchedRange.unpack(data) for _, data in batch.walk(*layout.ALL_TOUCHED_RANGES)]
+
+    def touch_range(self, first: bytes, last: bytes) -> None:
+        """Record one touch of all keys from `first` through `last`. The ring must have begun."""
+        touched = TouchedRange(self._first + self._count + len(self.keys), first, last)
+        self.keys.append(first)  # This advances the position.
+        self._ranges.append(touched)
+        self._batch.put(layout.touched_range_key(touched.number), touched.pack())
+        if len(self._ranges) > RANGES:
+            self._batch.delete(layout.touched_range_key(self._ranges.pop(0).number))
 
     @property
     def position(self) -> bytes | None:
@@ -67,6 +100,10 @@ class TouchRing:
         gid, number = POSITION.unpack(position)
         since = number - self._first
         if not self._first or gid != self._gid or not self._oldest() <= since <= self._count:
+            return False
+        later = self._ranges[bisect_left(self._ranges, (number,)) :]
+        # If all kept ranges are later, a dropped one may be too.
+        if len(later) == RANGES or any(each.first <= key <= each.last for each in later):
             return False
         (wanted,) = array("Q", _hash_of(key))
         if self._count - since <= SEARCHED_TOUCHES:

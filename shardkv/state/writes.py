@@ -8,7 +8,8 @@ Each frame has a work budget (`FRAME_BYTES`), to which the bytes that appends an
 that range deletions read, are charged. Once it is spent, the remaining operations are not applied, and the
 clerk resends them.
 
-A delete_range deletes one page of keys at a time, which also bounds the journal of a migrating shard.
+A delete_range deletes one page of keys at a time, which bounds the time for which it blocks the replica. From
+`Feature.LARGE_DELETES` on, a page grows beyond `DELETE_PAGE_KEYS` for as long as its keys are cheap to delete.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from shardkv.raft.sessions import MAX_SEQ_WINDOW, SessionEntry
 from shardkv.state import layout
 from shardkv.state.expiry import Expiry
 from shardkv.state.locks import Locks
-from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.txn.single_group import (
     MAX_BATCHED_TRANSACTIONS,
@@ -79,8 +80,10 @@ from shardkv.wire.kv.versions import ANY_VERSION, unpack_if_version
 # The state machine commits its engine batch early once the batch's entries have charged this many bytes.
 MAX_BATCH_BYTES = 64 << 20
 # The limits of a page are part of the format: replicas that counted differently would diverge.
-DELETE_PAGE_KEYS = 1000  # One delete_range operation deletes at most this many keys.
-DELETE_PAGE_BYTES = 4 << 20  # It also stops once it has read this many bytes of keys and values.
+DELETE_PAGE_KEYS = 1000  # A page of a delete_range grows in steps of this many keys.
+MAX_DELETE_PAGE_KEYS = 10_000
+DELETE_PAGE_BYTES = 4 << 20  # A page also ends once it has read this many bytes of keys and values.
+MAX_STEP_TTLS = 30  # A step in which more keys have a TTL is the last of its page.
 KEY_COST_BYTES = 1 << 10  # A fixed charge to the work budget for each key of a page.
 
 # Transactions check the lock tables themselves, and ABANDON needs no check.
@@ -106,6 +109,7 @@ class FrameWriter:
         "max_value",
         "postponed_keys",
         "range_deleted",
+        "unbuffered_bytes",
     )
 
     def __init__(
@@ -127,6 +131,8 @@ class FrameWriter:
         # Whether a write of this frame now belongs to another shard, and will be retried there.
         self.has_misrouted = False
         self.charged_bytes = 0  # Bytes charged to the frame's work budget so far.
+        # The part of those that must not count against the change buffer, or a few large pages would empty it.
+        self.unbuffered_bytes = 0
         # Engine keys that range deletions have removed, for the migration journal.
         self.range_deleted: list[bytes] = []
 
@@ -363,26 +369,59 @@ class FrameWriter:
         if flags & (TTLS | ENTRIES):  # These flags are for reads, and older versions reject them.
             return BAD_OPERATION
         stop = min(filter(None, (end, descriptor.end)), default=b"")
-        max_keys = min(limit or DELETE_PAGE_KEYS, DELETE_PAGE_KEYS)
-        found: list[bytes] = []
-        size, cursor = 0, stop
-        is_last = stop == end or (bool(end) and end <= start)
-        if not stop or start < stop:
-            for item, stored in self._batch.walk(*layout.data_range(start, stop)):
-                if len(found) >= max_keys or size >= DELETE_PAGE_BYTES:
-                    is_last, cursor = False, item[1:]
-                    break
-                found.append(item)
-                size += len(item) + len(stored)
-        if len(found) >= MIN_RANGE_TOMBSTONE_KEYS:
-            keys = self._batch.delete_run(found, size)
+        found, size, next_key = self._find_page(descriptor, start, stop, limit)
+        work_bytes = size + RANGE_COST_BYTES + KEY_COST_BYTES * len(found)
+        is_large = len(found) > DELETE_PAGE_KEYS
+        if is_large or len(found) >= MIN_RANGE_TOMBSTONE_KEYS:
+            keys = self._batch.delete_run(found, size, is_one_touch=is_large)
         else:
             keys = [item[1:] for item in found]
             self._batch.write(keys, [None] * len(keys))
-        self._expiry.clear(descriptor, keys)
+        if is_large:
+            # Few of its keys have a TTL, so a scan for those is much faster than a lookup of each key.
+            self._expiry.clear(descriptor, self._expiry.keys_with_ttl(descriptor, keys[0], keys[-1]))
+            self.unbuffered_bytes += work_bytes - sum(map(len, keys))
+        else:
+            self._expiry.clear(descriptor, keys)
         self.range_deleted += found
-        self.charged_bytes += size + RANGE_COST_BYTES + KEY_COST_BYTES * len(found)
-        return OK_PREFIX + pack_tally(is_last, b"" if is_last else cursor, len(found))
+        self.charged_bytes += work_bytes
+        if next_key is not None:
+            return OK_PREFIX + pack_tally(False, next_key, len(found))
+        is_last = stop == end or (bool(end) and end <= start)
+        return OK_PREFIX + pack_tally(is_last, b"" if is_last else stop, len(found))
+
+    def _find_page(
+        self, descriptor: ShardDescriptor, start: bytes, stop: bytes, limit: int
+    ) -> tuple[list[bytes], int, bytes | None]:
+        """The engine keys of a page to delete, their size with their values, and the next key, if any."""
+        found: list[bytes] = []
+        size = 0
+        if stop and stop <= start:
+            return found, size, None
+        max_keys = min(limit or MAX_DELETE_PAGE_KEYS, MAX_DELETE_PAGE_KEYS)
+        step_end = min(DELETE_PAGE_KEYS, max_keys)
+        for count, (item, stored) in enumerate(self._batch.walk(*layout.data_range(start, stop))):  # Hot path.
+            if size >= DELETE_PAGE_BYTES:
+                return found, size, item[1:]
+            if count == step_end:
+                if count == max_keys or not self._is_cheap(descriptor, found[-DELETE_PAGE_KEYS:]):
+                    return found, size, item[1:]
+                step_end = min(count + DELETE_PAGE_KEYS, max_keys)
+            found.append(item)
+            size += len(item) + len(stored)
+        return found, size, None
+
+    def _is_cheap(self, descriptor: ShardDescriptor, items: Sequence[bytes]) -> bool:
+        """Whether these consecutive engine keys are so cheap to delete that their page may have another step.
+
+        A key costs several times as much if it is journaled for a migration, is retained, or has a TTL.
+        """
+        if self._expiry.level < Feature.LARGE_DELETES.level or descriptor.state is State.LENDING:
+            return False
+        details = self._batch.details
+        if details is not None and details.retains_any(item[1:] for item in items):
+            return False
+        return len(self._expiry.keys_with_ttl(descriptor, items[0][1:], items[-1][1:])) <= MAX_STEP_TTLS
 
 
 def are_new(

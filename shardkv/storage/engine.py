@@ -286,8 +286,7 @@ class WriteBatch:
 
     def first_keys(self, start: bytes, end: bytes, limit: int, in_pieces: bool = False) -> list[bytes]:
         """The keys of `first`. For `in_pieces`, see `Engine.scan`."""
-        has_range_deletion = any(low < end and start < high for low, high in self._deleted)
-        if has_range_deletion or self._changed_in(start, end):
+        if self._overlaps_deleted(start, end) or self._changed_in(start, end):
             return [key for key, _ in self.first(start, end, limit)]
         return list(islice(self._engine.keys(start, end, in_pieces), limit))
 
@@ -297,11 +296,17 @@ class WriteBatch:
 
     def walk(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The pairs of `scan`, read lazily. The batch must not change meanwhile."""
-        changes, touched = self.changes, self._changed_in(start, end)
-        if not touched and not self._deleted:
-            yield from self._engine.scan(start, end)
-            return
-        changed = iter(touched)
+        touched = self._changed_in(start, end)
+        if touched or self._overlaps_deleted(start, end):
+            return self._merge(start, end, touched)
+        return self._engine.scan(start, end)
+
+    def _overlaps_deleted(self, start: bytes, end: bytes) -> bool:
+        return any(low < end and start < high for low, high in self._deleted)
+
+    def _merge(self, start: bytes, end: bytes, touched: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """The engine's pairs with the batch's changes. `touched` has the changed keys of the range, sorted."""
+        changes, changed = self.changes, iter(touched)
         following = next(changed, None)
         for key, value in self._engine.scan(start, end):
             while following is not None and following < key:

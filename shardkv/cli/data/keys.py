@@ -525,8 +525,8 @@ def count(start: str, end: str, prefix: str | None, timeout: float, output: str)
 def delete_range(start: str, end: str, timeout: float, output: str) -> None:
     """Delete the keys with START <= key < END. Print their number.
 
-    Give '' as START or END for an open end. The deletion is not atomic: the command deletes up to 1,000 keys of
-    a shard at a time. --timeout applies to each of these steps.
+    Give '' as START or END for an open end. The deletion is not atomic: the command deletes up to 10,000 keys
+    of a shard at a time. --timeout applies to each of these steps.
 
     \b
     Example:

@@ -252,7 +252,7 @@ async def test_an_interrupted_range_delete_continues_from_its_rest(world: World)
     items, reported = clerk.namespace("items/"), list[bytes]()
     async with items.batch() as batch:
         for number in range(1200):
-            batch.put(f"{number:04}", b"")
+            batch.put(f"{number:04}", b"", ttl=3600)  # With TTLs, a page has only 1,000 keys.
 
     def cut_off(count: int, next_key: bytes) -> None:
         reported.append(next_key)

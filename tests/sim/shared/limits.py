@@ -15,6 +15,7 @@ from random import Random
 from unittest import mock
 
 from shardkv.server.reads import budget, pages
+from shardkv.state import writes
 from tests.sim.faults.limits import small_constants
 from tests.sim.faults.strikes import short_session_pages
 
@@ -53,6 +54,8 @@ def small_limits(seed: int) -> Iterator[None]:
                 _shrink(patches, module, name, rng.choice(values))
         if pages.SCAN_PAGE_PAIRS in LIMITS[pages.__name__, "SCAN_PAGE_PAIRS"]:
             patches.enter_context(mock.patch.object(pages, "COUNT_PAGE_KEYS", pages.SCAN_PAGE_PAIRS))
+        if writes.DELETE_PAGE_KEYS in LIMITS[writes.__name__, "DELETE_PAGE_KEYS"]:
+            patches.enter_context(mock.patch.object(writes, "MAX_DELETE_PAGE_KEYS", writes.DELETE_PAGE_KEYS))
         # The defaults of this class were copied from the limits when it was defined.
         pairs = budget.SLICE_PAIRS
         small = partial(
