@@ -9,7 +9,9 @@ import pytest
 from shardkv import AsyncShardAdmin, MapChangeRefused, MapChangeUnfinished
 from shardkv.admin.shard_map import arranger
 from shardkv.admin.shard_map.arranger import Arranger
+from shardkv.admin.shard_map.layouts import Piece
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.shardctrler.shard_map import Shard
 from tests.sim.environment.network import SimDialer
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
@@ -210,6 +212,24 @@ async def test_a_dry_run_shows_the_changes_of_the_command_with_their_sizes(world
         done = await run(f"{line} --wait")
         assert done["changed"] and (done["splits"], done["moves"]) == (plan["splits"], plan["moves"])
         assert not (await run(line))["changed"]
+
+
+@three_groups
+async def test_a_repetition_and_its_dry_run_say_that_nothing_is_left_to_do(world):
+    admin = await new_admin(world)
+    assert (await admin.assign(1, prefix="u/", dry_run=True)).warnings == ()
+    first = await admin.assign(1, prefix="u/", wait=True)
+    for is_dry_run in (False, True):
+        repeated = await admin.assign(1, prefix="u/", dry_run=is_dry_run)
+        assert (repeated.num, repeated.warnings) == (first.num, (arranger.ALREADY_MADE,))
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "overlaps"),
+    [(b"", b"b", False), (b"", b"c", True), (b"c", b"", True), (b"a", b"", True), (b"d", b"", False)],
+)
+def test_a_piece_overlaps_the_shards_that_have_any_of_its_keys(start, end, overlaps):
+    assert Piece(b"b", b"d", 1).overlaps(Shard(1, start, end, 1)) == overlaps
 
 
 @three_groups

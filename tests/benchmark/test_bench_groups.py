@@ -67,6 +67,12 @@ def test_a_transaction_across_groups_has_keys_of_two_groups_and_loads_all_evenly
     assert min(pairs.values()) > 100
 
 
+def test_with_one_group_a_far_key_is_in_the_other_half_of_the_keys():
+    source = OperationGenerator(PUTS.spread_over(map_of()), 0, 1, Random(1))
+    pairs = [sorted((key, source.far_from(key))) for key in (source.draw_key() for _ in range(100))]
+    assert max(lower for lower, _ in pairs) < min(upper for _, upper in pairs)
+
+
 def test_a_kept_series_has_the_keys_of_release_0_18_on_any_map():
     digest = hashlib.sha256()
     for shape in SHAPES:

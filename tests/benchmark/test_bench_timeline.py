@@ -178,6 +178,12 @@ def test_the_json_timeline_has_the_clock_time_and_the_configuration():
     ]
 
 
+def test_only_the_events_during_the_measurement_count():
+    results = results_of(interval_of(2.0, {1: 1}))
+    results.events = [MapEvent(NOON + seconds, "") for seconds in (9, 2, 1, 0, -1)]
+    assert [seconds for seconds, _ in results.measured_events()] == [1, 2]
+
+
 @pytest.mark.processes  # matplotlib runs a program to find its fonts.
 def test_the_plot_names_each_change_and_each_end_of_a_move_during_the_run():
     results = results_of(*(interval_of(end, {1: 1, 2: 3}) for end in (0.5, 1.0, 1.5, 2.0)))
