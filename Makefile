@@ -283,8 +283,9 @@ LAST_RELEASE ?= $(shell $(BIN)/python -m tests.compat.releases)
 ## Fail if the working tree is slower than the last release, or collapses.
 # An operation may need up to 15% more CPU, at the servers and at the clerk. An application's pattern must keep half
 # of its rate, and half of its peak under more callers. A lone caller's job may take up to 1.5 times as long. Only
-# the recipe expands LAST_RELEASE, so the environment exists by then.
+# the recipe expands LAST_RELEASE, so the environment exists by then. A lone put may need 2% more bytecodes.
 bench-guard: venv
+	$(BIN)/python -m bench.put_cost $(LAST_RELEASE) --guard
 	$(BIN)/python -m bench.pairs $(LAST_RELEASE) --guard 15
 	$(BIN)/python -m bench.clerks $(LAST_RELEASE) --guard 15
 	$(BIN)/python -m bench.patterns $(LAST_RELEASE) . --guard

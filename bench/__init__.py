@@ -5,7 +5,8 @@ Begin with `quick.py`, which is `make bench`. Like most others, it starts a clus
 command line (`command.py`), the isolation from the shell's settings (`isolation.py`), and `cpu.py`.
 
     Two revisions   `pairs.py` compares the servers' CPU per operation, and `clerks.py` the clerk's. Their load
-                    comes from `pair_load.py` and `clerk_load.py`. `put_cost.py` counts the work of one put.
+                    comes from `pair_load.py` and `clerk_load.py`. `put_cost.py` counts the work of one put,
+                    and runs `put_work.py` for that.
     Every feature   `wide/` times one caller's jobs through each interface, on any revisions and on etcd.
     Applications    `patterns/` runs rate limiters, locks and the like with up to thousands of callers, on any
                     revisions and on Redis.

@@ -1,49 +1,35 @@
 """Count the work of a lone put at each replica of a group: `python -m bench.put_cost [REVISION]`.
 
-The counts are context switches, system calls (if `strace` is installed), and the bytecodes of the event loop's
-thread. They depend far less on the machine than times do. Wake-ups and system calls are means, which include
-the work of timers. Bytecodes are each function's median from one append to the next, which leaves out ticks and
-heartbeats unless the machine is very busy. Counting is so slow that a follower applies each entry by itself.
+The counts are Python's calls and bytecodes, context switches, and system calls (if `strace` is installed). All
+are means, which include the work of timers. The first two do not depend on the machine or its load
+(`put_work.py`). The others depend on them far less than times do.
+
+`--guard` counts only Python's work, for REVISION and for the working tree. It fails if the tree needs more than
+`MAX_CALLS` calls, or over 2 % more calls or bytecodes than REVISION.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import signal
 import subprocess
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from bench.command import Command, positive, revision
-from bench.pairs import Load, code_of, measure, side_of
+from bench.pair_load import cpu_ns
+from bench.pairs import ROOT, Load, code_of, measure, run, side_of
+from bench.put_work import ROLES
 
-# Each process imports this as `sitecustomize`. SIGRTMIN starts the count, and the next one writes it to a file.
-TRACER = """
-import collections, json, os, signal, statistics, sys
-puts = [collections.Counter()]
-def trace(frame, event, argument):
-    if event == "opcode":
-        puts[-1][frame.f_code.co_qualname] += 1
-    elif event == "call":
-        frame.f_trace_opcodes, frame.f_trace_lines = True, False
-        if frame.f_code.co_qualname == "Wal._pack_batch":
-            puts.append(collections.Counter())
-    return trace
-def toggle(*_):
-    was_tracing = sys.gettrace()
-    sys.settrace(None if was_tracing else trace)
-    if was_tracing:
-        path = os.path.join(os.path.dirname(__file__), str(os.getpid()))
-        with open(path + ".tmp", "w") as file:
-            json.dump({name: statistics.median(put[name] for put in puts) for name in set().union(*puts)}, file)
-        os.rename(path + ".tmp", path)
-signal.signal(signal.SIGRTMIN, toggle)
-"""
+# The Python calls that the three replicas together may make for a put. Lower this after a gain.
+MAX_CALLS = 550
+MAX_GROWTH = 1.02
+
+Work = dict[str, dict[str, Counter[str]]]  # The counts per put, by unit, role and function.
 
 
 def context_switches(pid: int) -> Counter[str]:
@@ -55,13 +41,13 @@ def context_switches(pid: int) -> Counter[str]:
     return counts
 
 
-def count_wake_ups(pids: list[int], run: Callable[[], object]) -> list[Counter[str]]:
+def count_wake_ups(pids: list[int], put: Callable[[], object]) -> list[Counter[str]]:
     before = [context_switches(pid) for pid in pids]
-    run()
+    put()
     return [context_switches(pid) - earlier for pid, earlier in zip(pids, before, strict=True)]
 
 
-def count_system_calls(pids: list[int], run: Callable[[], object], directory: Path) -> list[Counter[str]]:
+def count_system_calls(pids: list[int], put: Callable[[], object], directory: Path) -> list[Counter[str]]:
     if shutil.which("strace") is None:
         return [Counter() for _ in pids]
     paths = [directory / f"{pid}.strace" for pid in pids]
@@ -75,7 +61,7 @@ def count_system_calls(pids: list[int], run: Callable[[], object], directory: Pa
             assert tracer.stderr is not None
             if b"attached" not in (line := tracer.stderr.readline()):
                 raise SystemExit(line.decode())
-        run()
+        put()
     finally:
         for tracer in tracers:
             tracer.send_signal(signal.SIGINT)
@@ -84,48 +70,77 @@ def count_system_calls(pids: list[int], run: Callable[[], object], directory: Pa
     return [Counter({name: int(calls) for name, calls in table}) for table in tables]
 
 
-def count_bytecodes(pids: list[int], run: Callable[[], object], directory: Path) -> list[Counter[str]]:
-    for pid in pids:
-        os.kill(pid, signal.SIGRTMIN)
-    run()
-    for pid in pids:
-        os.kill(pid, signal.SIGRTMIN)
-    paths, deadline = [directory / str(pid) for pid in pids], time.monotonic() + 30
-    while not all(path.exists() for path in paths) and time.monotonic() < deadline:
-        time.sleep(0.05)
-    return [Counter(json.loads(path.read_text())) for path in paths]
+def count_python(revision: str | None) -> Work:
+    with code_of(revision) as code, tempfile.TemporaryDirectory(prefix="shardkv-put-cost-") as directory:
+        work = json.loads(run(code, str(ROOT / "bench" / "put_work.py"), directory))
+    return {unit: {role: Counter(counts) for role, counts in roles.items()} for unit, roles in work.items()}
+
+
+def count_kernel(revision: str | None, puts: int) -> Work:
+    """Count the wake-ups and system calls of real processes."""
+    with (
+        code_of(revision) as code,
+        tempfile.TemporaryDirectory(prefix="shardkv-put-cost-") as directory,
+        side_of(code) as side,
+    ):
+        put = partial(measure, side, Load("put", 1, puts))
+        put()  # Warm up.
+        assert isinstance(side.args, list)
+        pids = json.loads(side.args[-1])[1]
+        cpu_before = [cpu_ns([pid]) for pid in pids]
+        wake_ups = count_wake_ups(pids, put)
+        cpu = [cpu_ns([pid]) - before for pid, before in zip(pids, cpu_before, strict=True)]
+        system_calls = count_system_calls(pids, put, Path(directory))
+    busiest_first = sorted(range(len(pids)), key=cpu.__getitem__, reverse=True)
+    return {
+        unit: {
+            role: Counter({item: count / puts for item, count in counts[replica].items()})
+            for role, replica in zip(ROLES, busiest_first, strict=True)
+        }
+        for unit, counts in (("wake-ups", wake_ups), ("system calls", system_calls))
+    }
+
+
+def total_of(work: Work, unit: str) -> float:
+    return sum(counts.total() for counts in work[unit].values())
+
+
+def guard(before: Work, after: Work) -> None:
+    """Print both revisions' totals, and exit with an error if the work has grown."""
+    failures = []
+    for unit in after:
+        old, new = total_of(before, unit), total_of(after, unit)
+        print(f"{unit:>9} per put: {old:>8,.0f} → {new:>8,.0f} {new / old:>6.3f}")
+        if new > MAX_GROWTH * old:
+            failures.append(f"the servers' {unit} for a put have grown by {new / old - 1:.0%}")
+    if (calls := total_of(after, "calls")) > MAX_CALLS:
+        failures.append(f"the servers make {calls:.0f} calls for a put, more than {MAX_CALLS}")
+    if failures:
+        raise SystemExit(f"{'; '.join(failures)}: `python -m bench.put_cost` shows where")
+
+
+def show(work: Work, top: int) -> None:
+    for unit, roles in work.items():
+        print(f"{total_of(work, unit):,.1f} {unit} per put")
+        for role, counts in roles.items():
+            print(f"  {role}: {counts.total():,.1f}")
+            for item, count in counts.most_common(top):
+                print(f"{count:>12,.1f} {item}")
 
 
 def main() -> None:
     parser = Command(__doc__)
     parser.add_argument("revision", nargs="?", type=revision, help="by default the working tree")
-    parser.add_argument("--puts", type=positive, default=300)
+    parser.add_argument("--puts", type=positive, default=300, help="for wake-ups and system calls")
     parser.add_argument("--top", type=positive, default=8, help="list so many of the largest items")
+    parser.add_argument("--guard", action="store_true", help="compare the working tree with the revision")
     options = parser.parse()
-    load = Load("put", 1, options.puts)
-    with (
-        tempfile.TemporaryDirectory(prefix="shardkv-put-cost-") as name,
-        code_of(options.revision) as code,
-    ):
-        directory = Path(name)
-        (directory / "sitecustomize.py").write_text(TRACER)
-        os.environ["PYTHONPATH"] = name
-        with side_of(code) as side:
-            measure(side, load)  # Warm up.
-            assert isinstance(side.args, list)
-            pids = json.loads(side.args[-1])[1]
-            results = {
-                "wake-ups": count_wake_ups(pids, lambda: measure(side, load)),
-                "system calls": count_system_calls(pids, lambda: measure(side, load), directory),
-                "bytecodes": count_bytecodes(pids, lambda: measure(side, load), directory),
-            }
-    leader, follower, _ = sorted(range(3), key=lambda replica: -results["bytecodes"][replica].total())
-    for role, replica in (("leader", leader), ("follower", follower)):
-        for what, counts in results.items():
-            puts = 1 if what == "bytecodes" else options.puts
-            print(f"{role}: {counts[replica].total() / puts:,.1f} {what} per put")
-            for item, count in counts[replica].most_common(options.top):
-                print(f"{count / puts:>12,.1f} {item}")
+    if not options.guard:
+        show(count_python(options.revision) | count_kernel(options.revision, options.puts), options.top)
+    elif options.revision is None:
+        parser.error("--guard needs a revision, as in `HEAD --guard`")
+    else:
+        guard(count_python(options.revision), count_python(None))
 
 
 if __name__ == "__main__":

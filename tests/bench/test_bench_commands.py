@@ -19,7 +19,7 @@ COMMANDS = sorted(
     if '__name__ == "__main__"' in path.read_text()
 )
 # These run with the code of old revisions, so they cannot share `bench/command.py`.
-RUN_BY_OTHERS = {"clerk_load", "pair_load"}
+RUN_BY_OTHERS = {"clerk_load", "pair_load", "put_work"}
 
 
 Run = Callable[..., tuple[object, str, str]]
