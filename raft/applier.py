@@ -40,15 +40,12 @@ class ApplyCost:
         # These are the sums over the measured runs, in which older runs have less weight.
         self._bytes = 0.0
         self._seconds = 0.0
+        self.seconds_per_byte = 0.0  # The estimate, or 0 if nothing has been measured.
 
     def record(self, run: Sequence[Entry], cpu_seconds: float) -> None:
         self._bytes = COST_DECAY * self._bytes + payload_bytes(run)
         self._seconds = COST_DECAY * self._seconds + cpu_seconds
-
-    @property
-    def seconds_per_byte(self) -> float:
-        """The estimate, or 0 if nothing has been measured."""
-        return self._seconds / self._bytes if self._bytes else 0.0
+        self.seconds_per_byte = self._seconds / self._bytes if self._bytes else 0.0
 
     def next_run(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         """Return as many of the first entries as probably take `MAX_RUN_SECONDS`, but at least one."""

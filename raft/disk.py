@@ -92,7 +92,7 @@ class RealFile:
             begun.acquire(timeout=MAX_BLOCKING_SECONDS)
         await appending.wait()
 
-    def _append(self, data: bytes, on_start: Callable[[], None] = lambda: None) -> None:
+    def _append(self, data: bytes, on_start: Callable[[], None] | None = None) -> None:
         """Write and sync `data`, on the append thread. `on_start` is called right before the system calls."""
         began = time.perf_counter()
         end = self._size + len(data)
@@ -100,7 +100,8 @@ class RealFile:
             zeros = self._next_padding(len(data))
             self._allocated = end + zeros
             data += bytes(zeros)
-        on_start()
+        if on_start is not None:
+            on_start()
         write_all(self._descriptor, data, self._size)
         sync_data(self._descriptor)
         self._size = end

@@ -159,7 +159,7 @@ class Wal:
         # These describe the segment that is open for appending. There is none until the first write, because a
         # process never appends to the segment of an earlier one.
         self._file: File | None = None
-        self._salt = b""
+        self._salt = self._marker = b""
         self._size = 0
         self._entry_count = 0
         self._sequence = 0  # The number of the next batch. The numbers continue across segments.
@@ -293,6 +293,7 @@ class Wal:
     def _begin_segment(self, *records: bytes) -> bytes:
         """Draw a salt, and return a header and a first batch with the hard state, the base and `records`."""
         self._salt = self._rng.randbytes(8)
+        self._marker = marker_of(self._salt)
         header = SEGMENT_HEADER.pack(
             SEGMENT_MAGIC, FORMAT_VERSION, self._salt, _header_checksum(FORMAT_VERSION, self._salt)
         )
@@ -316,7 +317,7 @@ class Wal:
 
     def _pack_batch(self, *records: bytes) -> bytes:
         checksum = _checksum(self._salt, self._sequence, *records)
-        header = BATCH_HEADER.pack(marker_of(self._salt), self._sequence, sum(map(len, records)), checksum)
+        header = BATCH_HEADER.pack(self._marker, self._sequence, sum(map(len, records)), checksum)
         return b"".join((header, *records))
 
 
@@ -364,15 +365,17 @@ class WalWriter:
             # The writes that are queued behind this one join its batch. A new base ends the batch, because the
             # jobs must reach the disk in order.
             writes = [job]
-            size = payload_bytes(job.entries)
+            size = 0
             new_base: SnapshotMeta | None = None
-            while self.jobs and size < self._max_batch_bytes:
+            while self.jobs:
+                size += payload_bytes(writes[-1].entries)
+                if size >= self._max_batch_bytes:
+                    break
                 following = self.jobs.popleft()
                 if isinstance(following, SnapshotMeta):
                     new_base = following
                     break
                 writes.append(following)
-                size += payload_bytes(following.entries)
             await self._append(writes)
             if new_base is not None:
                 await self._set_base(new_base)
@@ -404,7 +407,7 @@ def pack_entries(entries: Sequence[Entry]) -> list[bytes]:  # Hot path: runs per
     """Return the pieces of the entries' records. Raises CorruptEntry."""
     records: list[bytes] = []
     for entry in entries:
-        if not entry.is_intact():
+        if entry.crc != entry.checksum():
             raise CorruptEntry(entry.index)
         header = ENTRY.pack(RECORD_ENTRY, entry.index, entry.term, entry.kind, entry.crc, len(entry.data))
         records += (header, entry.data)
@@ -719,7 +722,7 @@ def replay_batch(records: bytes, into: RecoveredLog) -> Index:
                 if offset + length > len(records):
                     raise ValueError("an entry longer than its batch")
                 entry = Entry(index, term, EntryKind(kind), records[offset : offset + length], crc)
-                if not entry.is_intact():
+                if entry.crc != entry.checksum():
                     raise ValueError(f"entry {index} does not match its checksum")
                 into.replay_entry(entry)
                 offset += length

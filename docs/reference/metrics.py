@@ -37,8 +37,8 @@ A counter starts at 0 with its process, unless its description says otherwise. A
 `_time_seconds` is a Unix time. A histogram has the series `_bucket`, `_count` and `_sum`."""
 LIBRARY_INTRODUCTION = """\
 These are the standard metrics of `prometheus_client`. Those of the process exist only on Linux, and a
-proxy lacks those of the garbage collector. The library also adds a gauge `_created`, with the time at which the
-series began, to `shardkv_call_seconds` and `shardkv_wal_append_seconds`."""
+proxy lacks those of the garbage collector. As the library does, a server adds a gauge `_created`, with the
+time at which the series began, to `shardkv_call_seconds` and `shardkv_wal_append_seconds`."""
 
 
 class Section(NamedTuple):
@@ -53,7 +53,7 @@ SECTIONS = [
         "Every replica and controller exports these metrics.",
         ["_raft_metrics", "_pace_metrics"],
     ),
-    Section("Latency", "Every replica and controller exports these metrics.", ["Metrics.__init__"]),
+    Section("Latency", "Every replica and controller exports these metrics.", ["Metrics.collect"]),
     Section(
         "Connections and quotas",
         "Every replica and controller exports these metrics. They cover only its main port.",
@@ -98,7 +98,6 @@ CLASS_TYPES = {
     "GaugeMetricFamily": "gauge",
     "CounterMetricFamily": "counter",
     "HistogramMetricFamily": "histogram",
-    "Histogram": "histogram",
 }
 # These functions of ours do the same, but take the name without its prefix, and at most one label.
 HELPER_TYPES = {
@@ -143,7 +142,7 @@ def read_labels(call: ast.Call) -> list[str]:
     if ast.unparse(call.func).startswith("_labeled"):
         return [ast.literal_eval(call.args[2])]
     for keyword in call.keywords:
-        if keyword.arg in ("labels", "labelnames"):
+        if keyword.arg == "labels":
             return ast.literal_eval(keyword.value)
     return []
 

@@ -345,12 +345,13 @@ def step(  # Hot path: runs per message.
         trusted_term = disks.min_trusted_term(envelope)
         if trusted_term > core.term:
             core.become_follower(trusted_term)  # The core then rejects that leader with this term.
-    is_admitted = disks.admits(envelope, core.membership, core.term, core.commit_index, core.memberships.index)
+    memberships = core.memberships
+    is_admitted = disks.admits(envelope, memberships.current, core.term, core.commit_index, memberships.index)
     if is_admitted and is_for_core(envelope):
         core.step(envelope)
     elif envelope.sender in disks.rejected:
         disks.rejected_at[envelope.sender] = core.now
-    if disks.conflicting_incarnation(core.membership):
+    if disks.conflicting_incarnation(memberships.current):  # The message may have changed it.
         core.step_down()
     elif disks.rejected:
         addressed = disks.abandonment_notice(envelope, core.membership)

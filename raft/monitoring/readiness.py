@@ -69,6 +69,6 @@ class ReplicaReadiness:
         if core.health.low_on_space:
             return "its disk is nearly full: free some space"
         # A disk that is merely slow only causes lag. It counts as hung once an election would not wait for it.
-        if core.disk.stalled_ticks >= core.options.max_awaited_sync_ticks:
+        if core.disk_stalled_ticks >= core.options.max_awaited_sync_ticks:
             return replica.node.monitor.disk_status
         return ""

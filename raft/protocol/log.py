@@ -1,6 +1,6 @@
 """The in-memory Raft log, which also tracks how much of it is durable.
 
-    snapshot | base+1 … applied … commit … durable … last
+    snapshot | base+1 … applied … commit … durable … issued … last
              ^ compacted below
 
 Entries at or below `base_index` exist only in the state machine. `durable_index` is the last entry known to be
@@ -41,28 +41,24 @@ class Log:
         # The driver sets this while it has the entries from `retained_index + 1` to the base on disk.
         self.retained_index: Index | None = None
         self._entries: list[Entry] = list(entries)
-        self._bytes = payload_bytes(entries)
+        self.size_bytes = payload_bytes(entries)  # The payload bytes that are held in memory.
         self.last_index: Index = base_index + len(entries)
+        self.last_term = entries[-1].term if entries else base_term
         self.durable_index = self.last_index
-        # The first entry that has not been issued to the disk.
-        self._first_unwritten = self.last_index + 1
+        self.issued_index = self.last_index  # The last entry that has been issued to the disk.
         # This holds the last index of each write in flight, oldest first.
         self._in_flight: deque[Index] = deque()
         self.check()
 
     @property
-    def last_term(self) -> Term:
-        return self._entries[-1].term if self._entries else self.base_term
+    def has_write_in_flight(self) -> bool:
+        """Whether a write has been issued to the disk, and is not durable yet."""
+        return bool(self._in_flight)
 
     @property
     def oldest_index(self) -> Index:
         """A follower that has the log up to here needs no snapshot (`raft/catch_up/backlog.py`)."""
         return self.base_index if self.retained_index is None else self.retained_index
-
-    @property
-    def size_bytes(self) -> int:
-        """Payload bytes held in memory."""
-        return self._bytes
 
     def term_at(self, index: Index) -> Term | None:
         """The term of the entry at `index`, or None if that is compacted or beyond the end."""
@@ -78,7 +74,7 @@ class Log:
         offset = start - self.base_index - 1
         end = min(stop, self.last_index + 1) - self.base_index - 1
         # The sizes need no adding up if there is only one entry, or if the whole log is within the limit.
-        if end > offset + 1 and self._bytes > max_bytes:
+        if end > offset + 1 and self.size_bytes > max_bytes:
             size = 0
             for position in range(offset, end):
                 size += len(self._entries[position].data)
@@ -94,28 +90,27 @@ class Log:
             assert entries[0].term >= self.last_term, "terms must not decrease along the log"
             self._entries.extend(entries)
             self.last_index += len(entries)
-            self._bytes += payload_bytes(entries)
+            self.last_term = entries[-1].term
+            self.size_bytes += payload_bytes(entries)
 
     def truncate(self, index: Index) -> None:
         """Drop the entries from `index` on, because they conflict with the leader's (§5.3)."""
         assert index > self.base_index, "committed entries are never truncated"
         offset = index - self.base_index - 1
-        self._bytes -= payload_bytes(self._entries[offset:])
+        self.size_bytes -= payload_bytes(self._entries[offset:])
         del self._entries[offset:]
         self.last_index = min(self.last_index, index - 1)
+        self.last_term = self._entries[-1].term if self._entries else self.base_term
         self.durable_index = min(self.durable_index, index - 1)
-        self._first_unwritten = min(self._first_unwritten, index)
+        self.issued_index = min(self.issued_index, index - 1)
         self._in_flight = deque(min(last, index - 1) for last in self._in_flight)
 
     def take_unwritten(self) -> tuple[Entry, ...]:
         """Return the entries for the next write, and record that write as in flight."""
-        entries = tuple(self._entries[self._first_unwritten - self.base_index - 1 :])
-        self._first_unwritten = self.last_index + 1
+        entries = tuple(self._entries[self.issued_index - self.base_index :])
+        self.issued_index = self.last_index
         self._in_flight.append(self.last_index)
         return entries
-
-    def has_unwritten(self) -> bool:
-        return self._first_unwritten <= self.last_index
 
     def on_write_durable(self) -> None:
         """Record that the oldest write in flight is durable."""
@@ -129,7 +124,7 @@ class Log:
         assert term is not None, "cannot compact beyond the log"
         assert index <= self.durable_index, "cannot compact what is not yet on disk"
         offset = index - self.base_index
-        self._bytes -= payload_bytes(self._entries[:offset])
+        self.size_bytes -= payload_bytes(self._entries[:offset])
         del self._entries[:offset]
         self.base_index, self.base_term = index, term
 
@@ -137,11 +132,11 @@ class Log:
         """Begin a new log after a snapshot that ends beyond the old one (§7)."""
         self._entries.clear()
         self.retained_index = None
-        self.last_index = index
-        self._bytes = 0
+        self.last_index, self.last_term = index, term
+        self.size_bytes = 0
         self.base_index, self.base_term = index, term
         self.durable_index = index
-        self._first_unwritten = index + 1
+        self.issued_index = index
         self._in_flight = deque(index for _ in self._in_flight)
 
     def conflict_hint(self, index: Index) -> tuple[Term, Index]:
@@ -176,7 +171,8 @@ class Log:
             assert entry.index == self.base_index + 1 + offset, "the log must have no gap"
             assert entry.term >= term, "terms must not decrease along the log"
             term = entry.term
+        assert self.last_term == term
         assert self.base_index <= self.durable_index <= self.last_index
-        assert self._first_unwritten <= self.last_index + 1
-        assert self._bytes == payload_bytes(self._entries)
+        assert self.issued_index <= self.last_index
+        assert self.size_bytes == payload_bytes(self._entries)
         assert all(index <= self.last_index for index in self._in_flight)

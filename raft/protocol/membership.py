@@ -46,11 +46,14 @@ class Membership:
     abandoned: Mapping[NodeId, int] = field(default_factory=dict, hash=False)
     is_recovering: bool = False
     unproven: frozenset[tuple[int, ...]] = frozenset()
+    # The sets of voters, each of which needs a majority of its own.
+    voter_sets: tuple[frozenset[NodeId], ...] = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         assert not self.learners & (self.voters | self.outgoing), (
             "a replica cannot be both a learner and a voter"
         )
+        object.__setattr__(self, "voter_sets", tuple(filter(None, (self.voters, self.outgoing))))
 
     @classmethod
     def of(cls, addresses: Mapping[NodeId, str]) -> Membership:
@@ -137,10 +140,6 @@ class Membership:
     def is_voter(self, node: NodeId) -> bool:
         return node in self.voters or node in self.outgoing
 
-    def voter_sets(self) -> list[frozenset[NodeId]]:
-        """The sets of voters, each of which needs a majority of its own."""
-        return list(filter(None, (self.voters, self.outgoing)))
-
 
 def format_incarnation(incarnation: int) -> str:
     """Format an incarnation in hexadecimal, for display and for JSON."""
@@ -177,7 +176,7 @@ def quorum_index(membership: Membership, match: Mapping[NodeId, Index]) -> Index
     A replica that is missing from `match` counts as 0.
     """
     result: Index | None = None
-    for voter_set in membership.voter_sets():
+    for voter_set in membership.voter_sets:
         # In descending order, a majority has reached the value of its last member.
         ranked = sorted([match.get(node, 0) for node in voter_set], reverse=True)
         reached = ranked[majority(len(voter_set)) - 1]
@@ -188,7 +187,7 @@ def quorum_index(membership: Membership, match: Mapping[NodeId, Index]) -> Index
 def tally(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteResult:
     """Return an election's outcome so far. A duplicate vote counts once, because `votes` is keyed by voter."""
     won = True
-    for voter_set in membership.voter_sets():
+    for voter_set in membership.voter_sets:
         granted = sum(1 for node in voter_set if votes.get(node) is True)
         rejected = sum(1 for node in voter_set if votes.get(node) is False)
         if len(voter_set) - rejected < majority(len(voter_set)):

@@ -113,7 +113,7 @@ def _append_defect(message: AppendEntries, term: int) -> str | None:
                 f"entry {entry.index} of term {entry.term} after one of term {previous_term}, sent in term "
                 f"{term}"
             )
-        if not entry.is_intact():
+        if entry.crc != entry.checksum():
             return f"entry {entry.index} does not match its checksum"
         if entry.kind is EntryKind.MEMBERSHIP:
             reason = _membership_defect(entry.data)

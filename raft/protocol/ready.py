@@ -106,10 +106,10 @@ class Ready:
     snapshot_messages: tuple[Envelope, ...] = ()
 
 
-def merge_writes(writes: Sequence[Write]) -> tuple[HardState | None, list[Entry]]:
+def merge_writes(writes: Sequence[Write]) -> tuple[HardState | None, Sequence[Entry]]:
     """Merge several writes into one: the newest hard state, and all entries in order."""
     if len(writes) == 1:
-        return writes[0].hard_state, list(writes[0].entries)
+        return writes[0].hard_state, writes[0].entries
     hard_states = [write.hard_state for write in writes if write.hard_state is not None]
     return hard_states[-1] if hard_states else None, [entry for write in writes for entry in write.entries]
 
@@ -173,9 +173,9 @@ class Outbox:
 
     def __init__(self, id: NodeId, durable_term: Term) -> None:
         self._id = id
-        self._durable_term = durable_term
+        self.durable_term = durable_term
         self._messages: list[Envelope] = []
-        self._deferred: list[Envelope] = []
+        self.deferred: list[Envelope] = []
         self._reads: list[tuple[int, Index]] = []
         self._failed_reads: list[int] = []
         self._snapshots_needed: list[NodeId] = []
@@ -185,7 +185,7 @@ class Outbox:
 
     def send_after_write(self, to: NodeId, term: Term, message: DeferredMessage) -> None:
         """Send the message once all state changes made so far are durable."""
-        self._deferred.append(Envelope(self._id, to, term, message))
+        self.deferred.append(Envelope(self._id, to, term, message))
 
     def send(self, to: NodeId, term: Term, message: ImmediateMessage) -> None:
         """Send the message at once if `term` is durable, and otherwise after the write that makes it so."""
@@ -193,20 +193,16 @@ class Outbox:
             "a granted vote must be durable before it is sent"
         )
         envelope = Envelope(self._id, to, term, message)
-        (self._messages if self.is_durable(term) else self._deferred).append(envelope)
+        (self._messages if term <= self.durable_term else self.deferred).append(envelope)
 
     def send_pre_vote(self, to: NodeId, term: Term, message: PreVoteMessage) -> None:
         """Send a pre-vote request or its grant at once. `term` is the proposed term."""
         assert message.pre, "a real campaign must wait for the disk"
         self._messages.append(Envelope(self._id, to, term, message))
 
-    def is_durable(self, term: Term) -> bool:
-        """Return whether `term` is on disk, so that `send` need not defer a message of this term."""
-        return term <= self._durable_term
-
     def on_term_durable(self, term: Term) -> None:
         """Record that a write with `term` is durable."""
-        self._durable_term = max(self._durable_term, term)
+        self.durable_term = max(self.durable_term, term)
 
     # ---- Reads and snapshots
 
@@ -229,15 +225,12 @@ class Outbox:
     def is_empty(self) -> bool:
         reads = self._reads or self._failed_reads
         return not (
-            self._messages or self._deferred or reads or self._snapshots_needed or self._snapshot_messages
+            self._messages or self.deferred or reads or self._snapshots_needed or self._snapshot_messages
         )
 
-    @property
-    def has_deferred(self) -> bool:
-        return bool(self._deferred)
-
     def take_deferred(self) -> tuple[Envelope, ...]:
-        deferred, self._deferred = tuple(self._deferred), []
+        deferred = tuple(self.deferred)
+        self.deferred.clear()
         return deferred
 
     def drain(self, write: Write | None, committed: tuple[Entry, ...]) -> Ready:

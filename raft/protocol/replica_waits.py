@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.protocol.state import Leader, RaftState
-from shardkv.raft.protocol.waits import Wait
+from shardkv.raft.protocol.waits import StandingWait, Wait
 
 
 class ReplicaWaits:
@@ -21,7 +21,7 @@ class ReplicaWaits:
         self._raft = raft
         self._role = raft.role  # The role at the last call of `measure`.
         self.applied: Index = 0  # The applied index at that call.
-        self.sync = Wait()  # The driver times each append to the WAL with this.
+        self.sync = Wait(StandingWait())  # The driver times each append to the WAL with this.
         # The driver's timer fires late by this much if the event loop is busy, or the process does not run.
         self.timers = Wait()
         # This times the committed entries that wait while applying is *blocked*: the state machine has not yet

@@ -53,14 +53,15 @@ class Wait:
     never ends would otherwise never be noticed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, standing: StandingWait | None = None) -> None:
+        """`standing` gets each sample. Only the method of that name needs it."""
         self._began_at = inf  # It is infinite while no sample is in progress.
         self.goal = 0  # The value of the counter that ends the sample of `follow`, or 0.
         # These are the durations of the last two complete samples, and the time at which the last one ended.
         self._last = 0.0
         self._before_last = 0.0
         self._ended_at = -inf
-        self._standing = StandingWait()
+        self._standing = standing
 
     def begin(self, now: float) -> None:
         self._began_at = now
@@ -70,7 +71,8 @@ class Wait:
         self._last = now - self._began_at
         self._began_at = inf
         self._ended_at = now
-        self._standing.add(self._last, now)
+        if self._standing is not None:
+            self._standing.add(self._last, now)
 
     def follow(self, reached: int, goal: int, now: float) -> None:  # Hot path: runs per `Ready`.
         """Time how long a counter, such as the applied index, takes to reach the present `goal`."""
@@ -103,6 +105,7 @@ class Wait:
 
     def standing(self, now: float, hold_seconds: float = HOLD_SECONDS) -> float:
         """The shortest sample of the last few seconds. The one in progress does not raise it."""
+        assert self._standing is not None
         return min(self._standing.seconds, self.low(now, hold_seconds))
 
     def _estimate(self, earlier: float, now: float, hold_seconds: float) -> float:

@@ -31,6 +31,7 @@ from shardkv.storage.prefetch import TRIAL_KEYS
 from shardkv.wire.kv import frames
 
 FRAME_OFFSET = STAMP.size + commands.FRAME_HEADER.size  # Where the frame begins in an entry's data.
+FIRST_HEAD = frames.MAGIC + bytes([frames.FIRST_VERSION])  # A frame of the first version begins with this.
 # No further entry joins a prefetch of this many items, so that they stay in the cache until they are read.
 MAX_ITEMS = 1024
 # Entries with fewer bytes have too few operations to be sampled for slow reads.
@@ -82,7 +83,7 @@ def _with_ranges(
     """Extend `loading` by the ranges that these entries will scan."""
     found = [
         entry.data[FRAME_OFFSET:]
-        for entry in entries
+        for entry in _without_first_version(entries)
         if _kind_of(entry) == commands.FRAME and _may_scan(entry, KINDS_WITH_RANGES)
     ]
     return prefetch_ranges(machine, found, loading) if found else loading
@@ -99,7 +100,8 @@ def _run_length(entries: Sequence[Entry]) -> int:
     The run ends before a tick, whose keys depend on the entries before it. It ends after an entry that may
     scan, because threads cannot prefetch a scan. The state machine commits its batch at such entries anyway.
     """
-    for at, entry in enumerate(entries):
+    for entry in _without_first_version(entries):
+        at = entry.index - entries[0].index
         kind = _kind_of(entry)
         if kind == commands.TICK:
             return at
@@ -108,10 +110,18 @@ def _run_length(entries: Sequence[Entry]) -> int:
     return len(entries)
 
 
+def _without_first_version(entries: Sequence[Entry]) -> list[Entry]:
+    """Leave out the frames of the first version, such as plain puts. None of their operations scans."""
+    return [
+        entry
+        for entry in entries
+        if not (entry.data.startswith(FIRST_HEAD, FRAME_OFFSET) and entry.data[STAMP.size] == commands.FRAME)
+    ]
+
+
 def _may_scan(entry: Entry, kinds: re.Pattern[bytes] = frames.SCANNING_KINDS) -> bool:
-    """Whether the entry's frame has one of these kinds. The first frame version has none of them."""
-    version = entry.data[FRAME_OFFSET + len(frames.MAGIC)]
-    return version != frames.FIRST_VERSION and frames.has_kind(entry.data[FRAME_OFFSET:], kinds)
+    """Whether the entry's frame has one of these kinds."""
+    return frames.has_kind(entry.data[FRAME_OFFSET:], kinds)
 
 
 def _sample(entries: Sequence[Entry], any_ttls: bool, retained: tuple[bytes, ...]) -> Iterator[bytes]:

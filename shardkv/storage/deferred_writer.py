@@ -41,7 +41,8 @@ class DeferredWriter:
 
         Raises what `finish` raises.
         """
-        self.finish()
+        if self._waiting is not None:
+            self.finish()
         self._waiting = batch
         loop = self._callback_loop()
         if loop is None:

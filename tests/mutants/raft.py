@@ -66,7 +66,7 @@ def votes_for_shorter_logs(patch: pytest.MonkeyPatch) -> None:
 def replies_before_the_sync(patch: pytest.MonkeyPatch) -> None:
     def promise(self: Outbox, to: int, term: int, message: DeferredMessage) -> None:
         if isinstance(message, RequestVote):
-            self._deferred.append(Envelope(self._id, to, term, message))
+            self.deferred.append(Envelope(self._id, to, term, message))
         else:
             self._messages.append(Envelope(self._id, to, term, message))
 

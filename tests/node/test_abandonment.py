@@ -385,19 +385,19 @@ async def test_a_replica_stores_its_newest_recovered_membership_once_its_disk_ha
         membership=Membership.of({1: "a:1"}),
         is_stopped=False,
         spawn=lambda work: tasks.append(asyncio.create_task(work)),
-        on_ready=[],
+        on_membership_change=[],
     )
     directory = disk.open()
     recovered_members.follow_membership(replica, directory)
-    (on_ready,) = replica.on_ready
+    (on_change,) = replica.on_membership_change
     assert not tasks
 
     for voters, is_full in (({1}, False), ({1, 4}, True), ({1, 4, 5}, True)):
         disk.faults.full = is_full
         replica.membership = Membership(frozenset(voters), abandoned={2: 22})
-        on_ready()
+        on_change()
         await asyncio.sleep(1)
-        on_ready()
+        on_change()
         assert recovered_members.decode(directory.read(RECOVERED_MEMBERS)).voters == {1}
     disk.faults.full = False
     await asyncio.gather(*tasks)

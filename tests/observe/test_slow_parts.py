@@ -13,7 +13,7 @@ from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.observe.exporting.metrics import replica_metrics
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.observe.symptoms.slow_parts import SLOW_KINDS, slow_notes, slow_problems
-from shardkv.raft.protocol.waits import RoundTrips, Wait
+from shardkv.raft.protocol.waits import RoundTrips, StandingWait, Wait
 from shardkv.shardctrler.shard_map import Config
 from shardkv.web.document import page_json
 from tests.observe.statuses import parsed
@@ -133,7 +133,7 @@ def test_a_stall_is_a_hang_unless_all_syncs_take_about_that_long(pace, hangs):
 
 
 def test_a_standing_wait_needs_seconds_of_slow_samples_and_ends_with_a_fast_one():
-    wait = Wait()
+    wait = Wait(StandingWait())
 
     def sample(began, seconds):
         wait.begin(began)

@@ -291,10 +291,10 @@ def test_a_file_is_not_closed_under_a_write(tmp_path: Path, monkeypatch: pytest.
 def test_an_entry_that_changed_in_memory_is_not_written(tmp_path: Path) -> None:
     whole = entry(2)
     changed = Entry(whole.index, whole.term, whole.kind, whole.data.replace(b"x", b"y", 1), whole.crc)
-    assert whole.is_intact() and not changed.is_intact()
+    assert whole.crc == whole.checksum() and changed.crc != changed.checksum()
     for field, value in (("index", 3), ("term", 2), ("kind", EntryKind.NOOP)):
         values = {"index": 2, "term": 1, "kind": EntryKind.COMMAND} | {field: value}
-        assert not Entry(data=whole.data, crc=whole.crc, **values).is_intact(), f"{field} is covered"  # type: ignore[arg-type]
+        assert Entry(data=whole.data, crc=whole.crc, **values).checksum() != whole.crc, f"{field} is covered"  # type: ignore[arg-type]
     with pytest.raises(CorruptEntry, match="entry 2 changed in memory"):
         write(tmp_path, (None, [entry(1)]), (None, [changed]))
     assert log_in(tmp_path).entries == [entry(1)]
@@ -308,7 +308,7 @@ def test_an_entry_that_changed_before_its_batch_was_sealed_is_found_at_the_start
     """
     changed = Entry(1, 1, EntryKind.COMMAND, b"other", entry(1).crc)
     with monkeypatch.context() as patch:
-        patch.setattr(Entry, "is_intact", lambda self: True)
+        patch.setattr(Entry, "checksum", lambda self: self.crc)
         write(tmp_path, (None, [changed]))
     with pytest.raises(CorruptLog, match="entry 1 does not match its checksum"):
         log_in(tmp_path)

@@ -94,9 +94,9 @@ async def test_no_tick_is_late_while_a_replica_waits_for_its_disk_or_its_leader(
     await asyncio.sleep(1)
     for node in world.ids:
         core = world.core(node)
-        core.disk.on_write_issued()
+        core.log.take_unwritten()
         assert core.skippable_ticks() == 0
-        core.disk.on_write_durable()
+        core.log.on_write_durable()
         if node != leader:
             core.role.reads.in_flight.append(ReadRequest(1))
             assert core.skippable_ticks() == 0

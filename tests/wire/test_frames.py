@@ -126,13 +126,13 @@ def test_a_joint_quorum_is_a_majority_of_each_voter_set(
     membership = Membership(frozenset(voters), frozenset(outgoing))
     match = {node: data.draw(st.integers(0, 5)) for node in voters | outgoing}
     index = quorum_index(membership, match)
-    for half in membership.voter_sets():
+    for half in membership.voter_sets:
         assert sum(1 for node in half if match[node] >= index) >= majority(len(half))
     assert any(
-        sum(1 for node in half if match[node] > index) < majority(len(half)) for half in membership.voter_sets()
+        sum(1 for node in half if match[node] > index) < majority(len(half)) for half in membership.voter_sets
     )
     votes = {node: data.draw(st.booleans()) for node in voters | outgoing}
-    won = all(sum(votes[node] for node in half) >= majority(len(half)) for half in membership.voter_sets())
+    won = all(sum(votes[node] for node in half) >= majority(len(half)) for half in membership.voter_sets)
     assert (tally(membership, votes) is VoteResult.WON) == won
     assert tally(membership, {}) is VoteResult.PENDING
 

@@ -83,7 +83,7 @@ class Parser:
 
     def __init__(self, limit_payloads: bool = False) -> None:
         # The buffer is usually the `bytes` of a single read with whole records, which needs no copy.
-        self._buffer: bytes | bytearray = b""
+        self.buffer: bytes | bytearray = b""
         self.limit_payloads = limit_payloads
         self._to_skip = 0  # This many bytes of a skipped payload have yet to arrive.
 
@@ -92,20 +92,20 @@ class Parser:
             skipped = min(self._to_skip, len(data))
             self._to_skip -= skipped
             data = data[skipped:]
-        if not self._buffer:
-            self._buffer = data
+        if not self.buffer:
+            self.buffer = data
             return
-        if isinstance(self._buffer, bytes):
-            self._buffer = bytearray(self._buffer)
-        self._buffer += data
+        if isinstance(self.buffer, bytes):
+            self.buffer = bytearray(self.buffer)
+        self.buffer += data
 
     def __len__(self) -> int:
         """The number of buffered bytes."""
-        return len(self._buffer)
+        return len(self.buffer)
 
     def hello(self) -> tuple[int, bytes] | None:
         """Return (version or status, body) once the hello is complete. Raises MalformedStream."""
-        buffer = self._buffer
+        buffer = self.buffer
         if not MAGIC.startswith(buffer[: len(MAGIC)]):  # Even the first byte may show another protocol.
             raise MalformedStream(f"the other end does not speak this protocol: it sent {bytes(buffer[:16])!r}")
         if len(buffer) < HELLO.size:
@@ -116,24 +116,24 @@ class Parser:
         if len(buffer) < HELLO.size + length:
             return None
         body = bytes(buffer[HELLO.size : HELLO.size + length])
-        self._buffer = buffer[HELLO.size + length :]
+        self.buffer = buffer[HELLO.size + length :]
         return version, body
 
     def large_message_method(self) -> str | None:
         """Return the method of the incomplete record if it is a `MESSAGE` above `SMALL_PAYLOAD_BYTES`."""
-        if len(self._buffer) < RECORD.size + MAX_METHOD_BYTES:
+        if len(self.buffer) < RECORD.size + MAX_METHOD_BYTES:
             return None
-        kind, _, method_length, length = RECORD.unpack_from(self._buffer)
+        kind, _, method_length, length = RECORD.unpack_from(self.buffer)
         if kind != MESSAGE or length <= SMALL_PAYLOAD_BYTES:
             return None
-        return self._buffer[RECORD.size : RECORD.size + method_length].decode("ascii", errors="replace")
+        return self.buffer[RECORD.size : RECORD.size + method_length].decode("ascii", errors="replace")
 
     def records(self) -> Iterator[tuple[int, int, str, bytes | None]]:
         """Yield (kind, number, method, payload) for each complete record. A skipped payload is None.
 
         Raises MalformedStream.
         """
-        buffer = self._buffer
+        buffer = self.buffer
         offset = 0
         size = len(buffer)
         try:
@@ -165,11 +165,11 @@ class Parser:
         finally:
             # Drop the records that were yielded. This also runs if the caller has left its loop early.
             if offset == size:
-                self._buffer = b""
+                self.buffer = b""
             elif isinstance(buffer, bytearray):
                 del buffer[:offset]
             else:
-                self._buffer = buffer[offset:]
+                self.buffer = buffer[offset:]
 
 
 # ---- Keepalive and failure detection
@@ -483,7 +483,7 @@ class Stream(asyncio.Protocol):
         if is_ping_due and not self._paused and self._welcomed:
             self._unanswered_pings += 1
             self.send_record(PING, 0, "", b"")
-        elif len(self._parser):
+        elif self._parser.buffer:
             self._send_unasked_pong()
         self._keepalive_timer = self._loop.call_at(self.keepalive.next_check_at, self._check_keepalive)
 

@@ -18,14 +18,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import time
+from bisect import bisect_left
 from collections import Counter as Tally
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
-from itertools import accumulate, pairwise
+from itertools import accumulate
 from typing import Any
 
-from prometheus_client import CollectorRegistry, Histogram
+from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.gc_collector import GCCollector
@@ -62,43 +64,63 @@ from shardkv.wire.util.shield import shielded
 GATHER_TIMEOUT_SECONDS = 5.0
 # The status reports the latency of these methods, as reads or writes.
 LATENCY_KINDS = {"kv.write": "writes", "kv.read": "reads", "kv.any": "reads"}
+BOUNDS = [*map(str, BUCKETS), "+Inf"]  # The labels of a histogram's buckets.
 
 
-class Metrics:
+class Durations:
+    """One series of a histogram, which only one thread updates.
+
+    The library's `Histogram` takes two locks and searches its buckets in Python, and a put updates three.
+    """
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BUCKETS) + 1)  # The last one is for the overflow.
+        self._seconds = 0.0
+        self._created_at = time.time()
+
+    def observe(self, seconds: float) -> None:  # Hot path: runs per call and per append.
+        self.counts[bisect_left(BUCKETS, seconds)] += 1
+        self._seconds += seconds
+
+    def add_to(self, family: HistogramMetricFamily, labels: dict[str, str]) -> None:
+        buckets = list(zip(BOUNDS, accumulate(self.counts), strict=True))
+        family.add_metric(list(labels.values()), buckets, self._seconds)
+        family.add_sample(f"{family.name}_created", labels, self._created_at)
+
+
+class Metrics(Collector):
     """The metrics registry of one process, and its histograms."""
 
     def __init__(self) -> None:
+        self._calls = defaultdict[str, Durations](Durations)  # The keys are methods.
+        self.call_observer = cache(lambda method: self._calls[method].observe)
+        self.appends = Durations()
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
         GCCollector(registry=self.registry)
-        self._calls = Histogram(
+        self.registry.register(self)
+
+    def collect(self) -> Iterator[Metric]:
+        calls = HistogramMetricFamily(
             "shardkv_call_seconds",
             "Duration of the calls that this process handled; one call may hold many operations",
-            labelnames=["method"],
-            registry=self.registry,
-            buckets=BUCKETS,
+            labels=["method"],
         )
-        # Looking up a label costs more than an observation, so each method's observer is cached.
-        self.call_observer = cache(lambda method: self._calls.labels(method).observe)
-        self.appends = Histogram(
-            "shardkv_wal_append_seconds",
-            "Duration of Raft log appends, including the sync",
-            registry=self.registry,
-            buckets=BUCKETS,
+        for method, durations in self._calls.copy().items():  # The event loop may add a method meanwhile.
+            durations.add_to(calls, {"method": method})
+        appends = HistogramMetricFamily(
+            "shardkv_wal_append_seconds", "Duration of Raft log appends, including the sync"
         )
+        self.appends.add_to(appends, {})
+        yield from (calls, appends)
 
     def latency(self) -> dict[str, list[int]]:
         """Read and write latencies since startup: a count for each of `BUCKETS`, and one for the overflow."""
-        cumulative: defaultdict[str, Tally[str]] = defaultdict(Tally)
-        for sample in next(iter(self._calls.collect())).samples:
-            if "le" in sample.labels and sample.labels["method"] in LATENCY_KINDS:
-                kind = LATENCY_KINDS[sample.labels["method"]]
-                cumulative[kind][sample.labels["le"]] += int(sample.value)
-        # A bucket of Prometheus also counts all calls of the lower ones, so take the differences.
-        return {
-            kind: [high - low for low, high in pairwise([0, *counts.values()])]
-            for kind, counts in cumulative.items()
-        }
+        by_kind = defaultdict[str, list[list[int]]](list)
+        for method, durations in self._calls.items():
+            if method in LATENCY_KINDS:
+                by_kind[LATENCY_KINDS[method]].append(durations.counts)
+        return {kind: list(map(sum, zip(*counts, strict=True))) for kind, counts in by_kind.items()}
 
     def export(self, gather: Callable[[], Iterable[Metric]]) -> None:
         """Add the metrics of `gather` to each scrape. Call this on the event loop that owns their state."""
@@ -252,7 +274,7 @@ def throttle_metrics(throttle: WriteThrottle) -> Iterator[Metric]:
 
 def read_snapshot_metrics(snapshots: SnapshotService) -> Iterator[Metric]:
     """The open read snapshots, and the write barriers that took them."""
-    store, bounds = snapshots.store, [*map(str, BUCKETS), "+Inf"]
+    store = snapshots.store
     yield _gauge("read_snapshots", "Read snapshots that are open at this replica", len(store.open))
     yield _gauge(
         "read_snapshot_held_bytes",
@@ -267,7 +289,7 @@ def read_snapshot_metrics(snapshots: SnapshotService) -> Iterator[Metric]:
     yield HistogramMetricFamily(
         "shardkv_write_barrier_seconds",
         "Time for which this leader rejected writes to take a read snapshot",
-        buckets=list(zip(bounds, accumulate(snapshots.barrier_counts), strict=True)),
+        buckets=list(zip(BOUNDS, accumulate(snapshots.barrier_counts), strict=True)),
         sum_value=snapshots.barrier_seconds,
     )
 

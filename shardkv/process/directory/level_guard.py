@@ -73,20 +73,20 @@ class LevelGuard:
             self._max_level = controller_features.LEVEL
             machine.on_checked = self._before_controller_snapshot
         # A new leader proposes entries before it has replayed its log, and so may repeat an earlier upgrade.
-        self._stored_level = max(self._levels_in(replica.stored_entries()), default=0)
+        stored = replica.stored_entries() if machine.level < self._max_level else ()
+        self._stored_level = max(self._levels_in(stored), default=0)
 
     def before_append(self, entries: Iterable[Entry]) -> None:
         """The replica must get this hook."""
-        for level in self._levels_in(entries):
-            self._record(level)
+        if self._machine.level < self._max_level:  # Otherwise nothing can be recorded, so no entry is parsed.
+            for level in self._levels_in(entries):
+                self._record(level)
 
     def _levels_in(self, entries: Iterable[Entry]) -> Iterator[int]:
         """The levels that these entries will set when they are applied. They are the new end of the log.
 
         This also tracks `_initialized_at`, so it must see all entries, in the order in which they are stored.
         """
-        if self._machine.level >= self._max_level:  # Nothing can be recorded, so no entry needs to be parsed.
-            return
         if isinstance(self._machine, ShardMachine):
             for entry in entries:
                 if entry.kind is EntryKind.COMMAND and entry.data.startswith(UPGRADE_PREFIX, STAMP.size):

@@ -71,7 +71,7 @@ def follow_membership(replica: Replica, directory: Directory) -> None:
                 await asyncio.sleep(RETRY_SECONDS)
         is_writing = False
 
-    def check() -> None:  # Hot path: runs per `Ready`.
+    def check() -> None:
         nonlocal seen, is_writing
         membership = replica.membership
         if membership.abandoned and membership is not seen and not replica.is_stopped:
@@ -81,4 +81,4 @@ def follow_membership(replica: Replica, directory: Directory) -> None:
                 replica.spawn(write())
 
     check()
-    replica.on_ready.append(check)
+    replica.on_membership_change.append(check)

@@ -20,7 +20,7 @@ HEALTHY = {
     "is_voter": True,
     "core.has_leader_contact": True,
     "core.health.low_on_space": False,
-    "core.disk.stalled_ticks": 9,
+    "core.disk_stalled_ticks": 9,
     "core.options.max_awaited_sync_ticks": 10,
     "node.monitor.disk_status": "the disk hangs",
 }
@@ -36,7 +36,7 @@ HEALTHY = {
         ({"core.has_leader_contact": False}, b"no contact with a leader", True),
         ({"is_voter": False}, b"does not vote", False),
         ({"core.health.low_on_space": True}, b"nearly full", False),
-        ({"core.disk.stalled_ticks": 10}, b"the disk hangs", False),
+        ({"core.disk_stalled_ticks": 10}, b"the disk hangs", False),
     ],
 )
 def test_one_fault_makes_a_replica_unready_while_it_lasts(fault, phrase, must_catch_up):

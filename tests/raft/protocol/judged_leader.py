@@ -42,11 +42,11 @@ class Judged:
             self.cpu_seconds += cpu * TICK
             for wait, value in (self.waits.sync, sync), (self.waits.apply, apply), (self.waits.timers, late):
                 record(wait, value, self.now)
-            self.core.disk.stalled_ticks = tick if hangs else 0
+            self.core.disk_stalled_ticks = tick if hangs else 0
             self.waits.measure(self.core.log.last_index - is_unreplicated, self.now)
             if self.pace.tick(1, self.now, self.cpu_seconds) is not None:
                 assert not self.core.is_leader
-                self.core.disk.stalled_ticks = 0
+                self.core.disk_stalled_ticks = 0
                 return tick * TICK
         return inf
 
@@ -59,6 +59,6 @@ def count_probes(leader, seconds, storing):
         for node in storing:
             leader.peers[node].match_index = log.last_index
         leader.now += TICK
-        leader.core.disk.stalled_ticks = tick
+        leader.core.disk_stalled_ticks = tick
         leader.pace.tick(1, leader.now, 0.0)
     return log.last_index - before

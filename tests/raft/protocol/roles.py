@@ -93,5 +93,5 @@ def quiescent_leader(**arguments) -> Core:
 
 def stall_disk(core: Core, ticks: int) -> None:
     """Make it seem that a write has been in flight for this many ticks."""
-    core.disk.on_write_issued()
-    core.disk.tick(ticks)
+    core.log.take_unwritten()
+    core.disk_stalled_ticks += ticks

@@ -62,6 +62,18 @@ def test_no_tick_is_skipped_while_a_write_is_in_flight():
     assert core.skippable_ticks() == 0
 
 
+def test_a_stall_is_counted_from_the_last_completed_write_while_another_is_in_flight():
+    core, writes = leader(), []
+    for _ in range(2):
+        core.propose(b"x")
+        writes.append(core.ready(0.0).write)
+    core.tick(0.0)
+    for write, stalled_ticks in zip(writes, (2, 0), strict=True):
+        core.on_write_durable(write)
+        core.tick(0.0, 2)
+        assert core.disk_stalled_ticks == stalled_ticks
+
+
 def test_a_quiescent_leader_wakes_only_for_its_heartbeats():
     core = quiescent_leader(quiescent_heartbeat_ticks=10)
     for _ in range(3):  # This spans a whole CheckQuorum interval.

@@ -63,7 +63,7 @@ def test_a_reset_leaves_nothing_of_the_old_log_or_its_writes_in_flight(index):
     log.take_unwritten()
     log.reset(index, 6)
     assert log.oldest_index == log.durable_index == log.last_index == index
-    assert (log.last_term, log.size_bytes, log.has_unwritten()) == (6, 0, False)
+    assert (log.last_term, log.size_bytes, log.issued_index) == (6, 0, log.last_index)
     log.on_write_durable()
     assert log.durable_index == index
 

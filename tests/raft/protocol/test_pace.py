@@ -196,7 +196,7 @@ def test_a_follower_that_has_only_just_finished_is_not_probed():
     leader = Judged().followers(delay=3.0)
     assert leader.run(2, hangs=True) == inf
     leader.followers(match_index=leader.core.log.last_index)
-    leader.core.disk.stalled_ticks += 1
+    leader.core.disk_stalled_ticks += 1
     leader.pace.tick(1, leader.now + TICK, 0.0)
     assert leader.core.log.last_index == 1
 
@@ -501,7 +501,7 @@ def test_a_candidate_allows_its_voters_two_syncs_like_its_own(sync_ticks, allowe
 @pytest.mark.parametrize(("stalled_ticks", "extension"), [(1, 0), (2, 1)])
 def test_a_write_that_is_in_flight_at_only_one_tick_does_not_stop_the_election_timer(stalled_ticks, extension):
     core = Core()
-    core.disk.stalled_ticks, before = stalled_ticks, core.timer.elapsed_ticks
+    core.disk_stalled_ticks, before = stalled_ticks, core.timer.elapsed_ticks
     elections.allow_for_sync(core, 1)
     assert before - core.timer.elapsed_ticks == extension
 

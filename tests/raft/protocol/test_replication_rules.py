@@ -226,7 +226,7 @@ def test_a_reply_waits_only_for_its_own_entries_and_a_working_disk(append, is_st
     core.deliver(2, replace(HEARTBEAT, entries=commands(1, 1)))
     core.ready(0.0)  # Entry 2 is now on its way to the disk.
     if is_stalled:
-        core.disk.tick(core.options.election_ticks)
+        core.disk_stalled_ticks = core.options.election_ticks
     core.deliver(2, append)
     assert core.has_work()
     assert [each.message.match_index for each in core.ready(0.0).messages] == ([1] if at_once else [])

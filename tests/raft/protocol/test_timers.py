@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from shardkv.raft.protocol.ready import Options
-from shardkv.raft.protocol.state import DiskStallDetector, ElectionTimer, LeasePromise
+from shardkv.raft.protocol.state import ElectionTimer, LeasePromise
 
 TIMEOUT = 10
 QUIESCENT_TIMEOUT = 15
@@ -114,16 +114,3 @@ def test_a_lease_promise_lasts_a_quarter_longer_than_the_lease_from_the_next_clo
     for now, holds in [(100, True), (104.9, True), (105, False)]:
         promise.update(now)
         assert promise.holds == holds
-
-
-def test_a_stall_is_counted_from_the_last_completed_write_while_another_is_in_flight():
-    disk = DiskStallDetector()
-    disk.on_write_issued()
-    disk.on_write_issued()
-    disk.tick(5)
-    disk.on_write_durable()
-    disk.tick(2)
-    assert disk.stalled_ticks == 2
-    disk.on_write_durable()
-    disk.tick(2)
-    assert disk.stalled_ticks == 0

@@ -22,7 +22,7 @@ def test_a_standing_wait_is_the_shortest_sample_once_every_interval_has_one():
 
 
 def test_samples_one_interval_apart_make_a_standing_wait_until_they_expire():
-    wait = Wait()
+    wait = Wait(StandingWait())
     trips = RoundTrips()
     for now in range(1, STANDING_INTERVALS + 1):
         wait.begin(now - 0.5)

@@ -39,7 +39,11 @@ class SlowReads:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.total_ms = self.longest_ms = self._iteration_ms = 0
         self.is_applying = False
-        wall_ms, apply, get = Replica.wall_ms, ShardMachine.apply, MemoryEngine.get
+        init, apply, get = Replica.__init__, ShardMachine.apply, MemoryEngine.get
+
+        def init_with_slow_clock(replica, **arguments):
+            init(replica, **arguments)
+            replica.wall_ms = lambda: arguments["clock_ms"]() + self.total_ms
 
         def apply_quickly(machine, entries):
             self.is_applying = True
@@ -50,7 +54,7 @@ class SlowReads:
         def slow(scan):
             return lambda *given, **named: (self._read(item) for item in scan(*given, **named))
 
-        patch.setattr(Replica, "wall_ms", lambda replica: wall_ms(replica) + self.total_ms)
+        patch.setattr(Replica, "__init__", init_with_slow_clock)
         patch.setattr(ShardMachine, "apply", apply_quickly)
         patch.setattr(MemoryEngine, "get", lambda engine, key: get(engine, self._read(key)))
         patch.setattr(MemoryEngine, "estimate_bytes", lambda *_: 0)  # RocksDB needs no scan for this.
