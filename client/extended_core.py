@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from math import inf
 from random import Random
 
 from shardkv.client.change_history.clock_error import ClockProbe
@@ -35,6 +36,7 @@ class ExtendedCore(ClerkCore):
         self.renewals = RenewalScheduler()
         self.keep_alive = LeaseKeepAlive(self, self._clerk_id, rng, send_request, router, self.renewals)
         self.job_clock = JobClock(rng)
+        self.no_version_reports_until = -inf  # See `StoreTransaction.commit_for_versions`. Delete in 0.20.
         self.snapshots = SnapshotClient(dialer, router, rng, self._wait_for_map)
         self._history_calls = GroupCalls(dialer, router, rng, SnapshotOptions(), self.dispatcher.on_silence)
         self.read_fences = ReadFenceClient(self._history_calls, self.clocks.unreachable, dialer.rtt)

@@ -28,8 +28,8 @@ so:
 - An operator may bring old keys back, from a backup (`restore`, `put-back`) or from their history (`undo`).
   That writes the stamp's old value under a new version, so no earlier holder has the job again.
 
-A transaction does not report the versions of its writes. So a worker reads the stamp back before the program
-gets the job. Until then, the claim is *unconfirmed*, and only the stamp's random token identifies it.
+A worker learns the stamp's version from the reply to its commit, or else reads the stamp back, before the
+program gets the job. Until then, the claim is *unconfirmed*, and only the stamp's random token identifies it.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from shardkv.client._async.driver import try_acquire
+from shardkv.client.entries import entries_by_key
 from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.clock import NS_PER_SECOND
 from shardkv.client.queues.keys import JobRange, Part, due_ns_of, was_delayed
@@ -87,6 +88,7 @@ class Search:
         self._watching: asyncio.Task[None] | None = None
         self._last_scan: ScanResult | None = None
         self._may_watch_at = -inf  # After an error, the worker only polls until this time.
+        self._announced: bytes | None = None  # The job that has woken a waiting call, until the next scan.
         self._unused_hints = 0  # The free jobs that the watch has reported since the last `wait`, to no waiter.
         # The line's key follows all jobs, so the group that serves the newest jobs has the line too.
         lock_queues = store.clerk_core.keep_alive.lock_queues
@@ -105,7 +107,7 @@ class Search:
         keys_to_pass = KEYS_PER_CLAIMED_JOB * min(self._claims_at_head, SEARCH.few_claims)
         scan = JobScan(self._store, self._jobs, start, wanted + keys_to_pass + SPARE_KEYS, timeout)
         try:
-            result = await _read_due_jobs(scan, wanted, is_skipped, now_ns)
+            result = await self._read_with_announced(scan, wanted, is_skipped, now_ns, timeout)
         except BaseException:
             self.rewind()  # Other callers may have relied on this scan.
             raise
@@ -124,6 +126,19 @@ class Search:
                 # A costly scan may outlast the interval. Without a pause after it, every scan would rewind.
                 self._rewind_at = self._loop.time() + self._rewind_seconds
         self._record(result, now_ns)
+        return result
+
+    async def _read_with_announced(
+        self, scan: JobScan, wanted: int, is_skipped: JobFilter, now_ns: int, timeout: float
+    ) -> ScanResult:
+        """Run the scan. The payload of the job that it is likely to find is read in the same round trip."""
+        announced, self._announced = self._announced, None
+        if announced is None or due_ns_of(announced) > now_ns:
+            return await _read_due_jobs(scan, wanted, is_skipped, now_ns)
+        reply = self._store.start_reading(announced, timeout)
+        result = await _read_due_jobs(scan, wanted, is_skipped, now_ns)
+        if result.free and result.free[0].key == announced and reply.done() and reply.exception() is None:
+            result.free[0].payload = entries_by_key([announced], [reply.result()])[announced]
         return result
 
     def rewind(self) -> None:
@@ -269,6 +284,8 @@ class Search:
         oldest = min(freed)
         if not self._first_waiter.locked():
             self._unused_hints += len(freed)
+        elif self._announced is None:
+            self._announced = oldest
         if self._uses_cursor and oldest < self._cursor:
             self.rewind()
         self._hint(self._loop_time_of(due_ns_of(oldest)))

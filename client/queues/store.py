@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from shardkv.client.core.limits import HIGHEST_LIMITS
 from shardkv.client.core.operations import (
@@ -22,16 +22,18 @@ from shardkv.client.core.operations import (
 )
 from shardkv.client.core.requests import SCAN_PAGE_PAIRS, Request, in_windows
 from shardkv.client.entries import Entry, entries_by_key
-from shardkv.client.errors import BadRequest
+from shardkv.client.errors import BadRequest, PermissionDenied
 from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.queues.keys import JobRange, Part
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.wire.kv.entries import FOR_READ, WireEntry
-from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, TTL, Limits, pack_range, unpack_page
+from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, TTL, Limits, Status, pack_range, unpack_page
+from shardkv.wire.kv.transactions import Body, Report, unpack_write_results
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 Reply = tuple[int, bytes]
 PAGE_GROWTH = 4  # Each page of a scan is this many times as large as the one before.
+LEVEL_RETRY_SECONDS = 60.0  # After a group has rejected a report, none is requested for this long.
 
 
 class Store:
@@ -55,6 +57,12 @@ class Store:
             found |= entries_by_key(window, replies)
         return found
 
+    def start_reading(self, key: bytes, timeout: float) -> asyncio.Future[Reply]:
+        """Read an entry that the caller may turn out not to need. Nobody has to await the reply."""
+        reply = self._read((TTL, key, FOR_READ), timeout)
+        reply.add_done_callback(lambda _: reply.cancelled() or reply.exception())
+        return reply
+
     def transaction(self) -> StoreTransaction:
         return StoreTransaction(self.clerk_core, self._limits.value_bytes)
 
@@ -73,10 +81,27 @@ class StoreTransaction(AtomicBuilder):
         super().__init__(HIGHEST_LIMITS)
         self._clerk_core = clerk_core
         self._max_operation_bytes = max_operation_bytes
+        self.versions: dict[bytes, int] = {}  # The new versions of the written keys, if they were reported.
 
     async def commit(self, timeout: float, *, is_upkeep: bool = False, is_renewal: bool = False) -> bool:
         """Return whether all expectations held. See `submit`."""
         return self.has_held(await self.submit(timeout, is_upkeep=is_upkeep, is_renewal=is_renewal))
+
+    async def commit_for_versions(self, timeout: float) -> bool:
+        """Like `commit`. It also sets `versions` if one group with `Feature.REPORTS` has all keys."""
+        core, body = self._clerk_core, self._finish()
+        deadline = core.loop.time() + timeout
+        if core.loop.time() >= core.no_version_reports_until:
+            try:
+                status, detail = await self._submit(replace(body, report=Report.VERSIONS), timeout)
+            except BadRequest, PermissionDenied:  # A real denial is raised again below. Delete in 0.20.
+                core.no_version_reports_until = core.loop.time() + LEVEL_RETRY_SECONDS
+            else:
+                if status == Status.OK and detail:
+                    written = [key for _, key, _ in body.writes]
+                    self.versions = dict(zip(written, unpack_write_results(detail), strict=True))
+                return self.has_held((status, detail))
+        return self.has_held(await self._submit(body, deadline - core.loop.time()))
 
     def has_held(self, reply: Reply) -> bool:
         return self._record_outcome(reply)
@@ -89,10 +114,15 @@ class StoreTransaction(AtomicBuilder):
         `is_upkeep` marks a transaction that renews or ends claims. The clerk sends it even while it is closing.
         `is_renewal` lets it overtake the clerk's writes to other keys.
         """
+        return self._submit(self._finish(), timeout, is_upkeep, is_renewal)
+
+    def _submit(
+        self, body: Body, timeout: float, is_upkeep: bool = False, is_renewal: bool = False
+    ) -> asyncio.Future[Reply]:
         loop = self._clerk_core.loop
         reply: asyncio.Future[Reply] = loop.create_future()
         operation_type = ClaimRenewal if is_renewal else TransactionOperation
-        operation = operation_type(self._finish(), loop.time() + timeout, reply, self._max_operation_bytes)
+        operation = operation_type(body, loop.time() + timeout, reply, self._max_operation_bytes)
         if is_upkeep:
             self._clerk_core.submit_upkeep(operation)
         else:
@@ -121,6 +151,7 @@ class ListedJob:
     has_payload: bool = False
     is_claimed: bool = False
     has_stamp: bool = False
+    payload: WireEntry | None = None  # Only a job that the watch has announced is read with the scan.
 
 
 class JobScan:

@@ -14,6 +14,9 @@ values.
    in a transaction of its own with the same expectations.
 4. Read the stamps back, to learn their versions (`claims.py`).
 
+A job that has woken a waiting call needs only two of these round trips: its payload is read with the scan, and
+the commit reports the versions. Busy workers make all four, to which the thresholds of their line are tuned.
+
 If the caller is cancelled or gets an error after step 3 was sent, the jobs are released in the background. The
 next scan waits for that, which keeps the jobs in order.
 
@@ -32,6 +35,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
 
+from shardkv.client.coordination.leases import OPTIONS as LEASES
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.core.requests import quoted
 from shardkv.client.errors import ClerkClosed, ShardKVError
@@ -63,6 +67,7 @@ class Candidate:
     stamp_version: int
     attempt: int  # The number of the attempt that a new claim would begin.
     ttl: float | None  # The seconds until the job expires, if it does.
+    was_awaited: bool  # Whether it has woken a waiting call.
 
     def expect_in(self, transaction: StoreTransaction) -> None:
         """Let the transaction commit only if the job is free, and nobody has taken it since it was read."""
@@ -273,12 +278,12 @@ class Worker:
 
     async def _read(self, batch: list[ListedJob], timeout: float) -> list[Candidate]:
         """Read the jobs that still exist. If the scan has seen no stamp, the claim expects none."""
-        keys = [listed.key for listed in batch]
+        keys = [listed.key for listed in batch if listed.payload is None]
         keys += [stamp_key(listed.key) for listed in batch if listed.has_stamp]
         entries = await self._store.read_entries(keys, timeout)
         candidates = []
         for listed in batch:
-            payload = entries[listed.key]
+            payload = entries[listed.key] if listed.payload is None else listed.payload
             if payload is None:
                 continue
             stamp = entries.get(stamp_key(listed.key))
@@ -286,7 +291,15 @@ class Worker:
             attempts = 0 if stamp is None else attempts_in(stamp.value)
             ttl = None if payload.ttl_ms is None else max(payload.ttl_ms, 1) / 1000
             candidates.append(
-                Candidate(listed.key, payload.value, version_of(payload), stamp_version, attempts + 1, ttl)
+                Candidate(
+                    listed.key,
+                    payload.value,
+                    version_of(payload),
+                    stamp_version,
+                    attempts + 1,
+                    ttl,
+                    was_awaited=listed.payload is not None,
+                )
             )
         return candidates
 
@@ -319,12 +332,14 @@ class Worker:
         if not taken:
             return []
         claims = [each.claim for each in taken]
+        was_awaited = any(candidate.was_awaited for candidate in candidates)
+        commit = transaction.commit_for_versions if was_awaited else transaction.commit
         sent_at = platform.boot_time()  # The claims' TTLs cannot begin before this time.
         try:
-            if await transaction.commit(timeout):
+            if await commit(timeout):
                 self._spread = max(self._spread * SEARCH.spread_decay, 1.0)
                 self._line.pass_turn()  # The next worker's scan will see these claims.
-                await self._confirm(claims, sent_at, timeout)
+                await self._confirm(claims, transaction.versions, sent_at, timeout)
             else:
                 self._keep_alive.forget(claims)
                 # An expired or purged job is no sign of other workers, and a lone one must go on taking the
@@ -357,7 +372,14 @@ class Worker:
 
     # ---- Step 4: confirming
 
-    async def _confirm(self, claims: list[JobClaim], sent_at: float, timeout: float) -> None:
+    async def _confirm(
+        self, claims: list[JobClaim], versions: dict[bytes, int], sent_at: float, timeout: float
+    ) -> None:
+        # After a late reply, only a read shows whether another worker has taken the jobs meanwhile.
+        if versions and platform.boot_time() < sent_at + self._options.ttl / LEASES.renewals_per_ttl:
+            for claim in claims:
+                self._keep_alive.confirm(claim, versions[stamp_key(claim.job)], sent_at)
+            return
         stamps = await self._store.read_entries([stamp_key(claim.job) for claim in claims], timeout)
         for claim in claims:
             stamp = stamps[stamp_key(claim.job)]

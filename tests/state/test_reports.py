@@ -26,10 +26,11 @@ from shardkv.wire.kv.transactions import (
 
 WRITES = (DELETE, b"key", b""), (PUT, b"b", b"1")
 PREVIOUS, RESULTS = Body(writes=WRITES[:1], report=Report.PREVIOUS), Body(writes=WRITES, report=Report.RESULTS)
+VERSIONS = replace(RESULTS, report=Report.VERSIONS)
 LEVEL = Feature.REPORTS.level
 
 
-@pytest.mark.parametrize("body", [PREVIOUS, RESULTS])
+@pytest.mark.parametrize("body", [PREVIOUS, RESULTS, VERSIONS])
 def test_a_report_needs_its_level_and_the_full_format(body):
     assert unpack_at_level(pack(body), True, LEVEL) == body and longest_key(pack(body)) == 3
     for is_full, level in (False, LEVEL), (True, LEVEL - 1):
@@ -41,7 +42,7 @@ def test_a_report_needs_its_level_and_the_full_format(body):
     "body",
     [
         replace(PREVIOUS, writes=WRITES),
-        replace(PREVIOUS, report=3),
+        replace(VERSIONS, writes=(), expected=((b"a", None),)),
         replace(RESULTS, writes=(), expected=((b"a", None),)),
         replace(RESULTS, writes=((COUNTED_DELETE, b"a", b""),)),
         replace(RESULTS, writes=tuple(mark_members([WRITES]))),

@@ -110,6 +110,8 @@ class Report(IntEnum):
     # A single-group transaction with one write returns the value that its key had before (`pack_previous`). If
     # that exceeds `MAX_PREVIOUS_BYTES`, it fails with VALUE_TOO_LARGE. Deleting an absent key gives NOT_FOUND.
     PREVIOUS = 2
+    # In a single-group transaction, the result of each write is the version that its key has afterwards.
+    VERSIONS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,7 +301,7 @@ def unpack(data: bytes, is_full: bool = True) -> Body:
 def _unpack_with_report(data: bytes, is_full: bool) -> Body:
     expectations, ranges, flagged = HEADER.unpack_from(data)
     report, writes = flagged >> REPORT_SHIFT, flagged & WRITES_MASK
-    is_valid = writes > 0 if report == Report.RESULTS else (report, writes) == (Report.PREVIOUS, 1)
+    is_valid = writes == 1 if report == Report.PREVIOUS else writes > 0
     body = unpack(HEADER.pack(expectations, ranges, writes) + data[HEADER.size :], is_full)
     if not (is_full and is_valid) or body.labels or body.has_counted_deletes:
         raise MalformedFrame(f"this transaction cannot have a report of kind {report}")

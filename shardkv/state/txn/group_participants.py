@@ -379,8 +379,8 @@ class GroupParticipants:
         if number not in request.participants.numbers:
             raise MalformedFrame("the participant's number is not in the participant list")
         body = unpack_at_level(request.packed_body, is_full, self._expiry.level)
-        if body.report is Report.PREVIOUS:
-            raise MalformedFrame("a participant cannot report a previous value")
+        if body.report in (Report.PREVIOUS, Report.VERSIONS):
+            raise MalformedFrame("a participant cannot report a previous value or versions")
 
         # Only a participant in the full format may also have keys in other shards of this group.
         others: list[ShardDescriptor] = []

@@ -347,8 +347,9 @@ class SingleGroupTransactions:
             batch.touches.is_untouched,
             max_new_bytes,
         )
-        previous = batch.value(written[0]) if body.report else None
-        if body.report and previous is None and not outcome.status and body.writes[0][0] == DELETE:
+        wants_previous = body.report is Report.PREVIOUS
+        previous = batch.value(written[0]) if wants_previous else None
+        if wants_previous and previous is None and not outcome.status and body.writes[0][0] == DELETE:
             return bytes([Status.NOT_FOUND]), self._read_bytes  # `settle` must not say that a value was popped.
         if previous and not outcome.status and len(previous) > MAX_PREVIOUS_BYTES:
             outcome = Outcome(Status.VALUE_TOO_LARGE, written[0])
@@ -356,12 +357,14 @@ class SingleGroupTransactions:
         if outcome.status:
             return bytes([outcome.status]) + outcome.key, self._read_bytes
         reply = OK_PREFIX + pack_write_results(outcome.results) if is_full else OK
-        if body.report:
+        if wants_previous:
             reply = OK_PREFIX + pack_previous(previous)
         if body.labels:
             self._read_bytes += sum(map(len, filter(None, outcome.values)))
         if not any(body.labels):
             self._write(body, outcome, current, shards, is_full)
+            if body.report is Report.VERSIONS:
+                reply = OK_PREFIX + pack_write_results([self.version_of(key) for key in written])
             return reply, self._read_bytes
         for run in runs_of(body):
             # The evaluation of the whole body has shown that these writes are possible.
