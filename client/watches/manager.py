@@ -3,6 +3,7 @@
 Unlike in etcd, there is no global revision. A watch consists of *segments* (`wire/kv/watches.py`): ranges at
 one group, each with a cursor into that group's log. The clerk keeps one long poll open per group, for all its
 watches, and any replica can serve it. When a shard migrates, the reply says where its ranges continue.
+While changes come one by one, they arrive as partial replies, after which the poll stays open.
 
 If no replica still has the changes from a cursor on, the clerk falls back to list-then-watch: it reads the
 current pairs page by page, and follows each page from the point at which it was read. The program gets these
@@ -44,6 +45,7 @@ from shardkv.client.errors import (
 )
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.ranges.fan_out import next_width, pieces_of
+from shardkv.client.watches.leader_visit import BULK_CHANGES, LeaderVisit
 from shardkv.client.watches.outages import WatchOutage
 from shardkv.client.watches.wide_listing import CutSegment
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
@@ -64,7 +66,7 @@ from shardkv.wire.kv.watches import (
     unpack_token,
     unpack_updates,
 )
-from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.interface import ON_PARTIAL_REPLY, Dialer
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller
 from shardkv.wire.upgrades import with_upgrade_hint
 from shardkv.wire.util import backoff, platform
@@ -87,6 +89,9 @@ class WatchOptions:
     event_overhead_bytes: int = 200
     # A reply of this size may have been truncated.
     full_reply_bytes: int = 1 << 20
+    # The most partial replies to one poll. A replica goes on sending them after a watch has ended, so the
+    # number begins at 0, and doubles with each poll that ends with changes.
+    max_partial_replies: int = 31
     # The first and the longest backoff after a failed poll.
     backoff_seconds: tuple[float, float] = (0.02, 0.5)
     # The delay before the clerk looks up a range again that no group serves.
@@ -222,7 +227,7 @@ class WatchMode(NamedTuple):
     wants_previous: bool = False
     may_reset: bool = True  # Otherwise the watch ends with ChangesLost instead of listing a range again.
     # A follower learns of a commit one message later than the leader. A watch that should not wait for that
-    # begins at the presumed leader. The others spread over all replicas.
+    # begins at the presumed leader. The others spread over all replicas, but may visit it (`leader_visit.py`).
     prefers_leader: bool = False
     is_mirror: bool = False  # Whether it requests reports on transactions, and takes its events as deliveries.
 
@@ -485,6 +490,24 @@ class ReplyStamp(NamedTuple):
     is_full: bool  # Whether it may have been truncated, so that it confirms only segments without changes.
 
 
+@dataclass(slots=True, eq=False)
+class OpenPoll:
+    """A poll that has been sent."""
+
+    number: int
+    address: str
+    subscriptions: list[Subscription]
+    requested: list[list[Subscription]]  # The same subscriptions, grouped by the segment that they share.
+    cuts: list[CutSegment]  # The parts of each of those segments.
+    held_until: float  # The `boot_time` up to which the replica may hold it.
+    has_partial_replies: bool = False
+
+    def stamp(self, body: bytes) -> ReplyStamp:
+        # The reply may have waited in a socket while this process was paused.
+        served_at = min(platform.boot_time(), self.held_until)
+        return ReplyStamp(served_at, self.number, is_full=len(body) >= OPTIONS.full_reply_bytes)
+
+
 class WatchManager:
     """Multiplexes watches onto one long poll per group.
 
@@ -492,7 +515,7 @@ class WatchManager:
     """
 
     def __init__(self, dialer: Dialer, router: Router, rng: Random) -> None:
-        self._caller = ReplicaCaller(dialer)
+        self._dialer, self._caller = dialer, ReplicaCaller(dialer)
         self._router, self._rng = router, rng
         self._watcher_id = rng.randbytes(WATCHER_BYTES)
         self._loop = asyncio.get_running_loop()
@@ -501,7 +524,7 @@ class WatchManager:
         self._polls: dict[Gid, asyncio.Future[None]] = {}
         self._starting: set[Gid] = set()  # The groups whose polls are about to be restarted.
         self._processing_gid: Gid = NO_GROUP  # The group whose reply is being processed.
-        self._waiting_at: dict[Gid, str] = {}  # The replica of each poll that may be waiting for changes.
+        self._waiting_at: dict[Gid, OpenPoll] = {}  # The polls that may be waiting for changes.
         self.last_poll = 0  # Polls are numbered as they are sent.
 
     def begin(
@@ -614,8 +637,8 @@ class WatchManager:
 
     def interrupt_wait(self, gid: Gid) -> None:
         """Poll the group again at the same replica, if its poll may be waiting for changes."""
-        if address := self._waiting_at.get(gid):
-            self._start(gid, address)
+        if poll := self._waiting_at.get(gid):
+            self._start(gid, poll.address)
 
     def _start(self, gid: Gid, address: str = "") -> None:
         self._waiting_at.pop(gid, None)
@@ -653,6 +676,8 @@ class WatchManager:
         """
         failures = 0  # The polls that have failed in a row.
         width = next_width(1)  # The number of shards that the next poll may list.
+        max_partial_replies = 0
+        visit = LeaderVisit()
         last_reply_at = self._loop.time()
         hopeless: set[str] = set()  # The replicas at which a retry will not help.
         certificate_rejections = CertificateRejections()
@@ -669,15 +694,21 @@ class WatchManager:
             for subscription in subscriptions:
                 requested[subscription.watch.to_request(subscription.segment)].append(subscription)
             wait = 0.0 if any(segment.is_probe for segment in requested) else self._hold_seconds(subscriptions)
-            if wait:
-                self._waiting_at[gid] = address
-            poll = self.last_poll = self.last_poll + 1
-            sent_at = platform.boot_time()
             wants_previous = any(subscription.watch.mode.wants_previous for subscription in subscriptions)
             cuts = self._cut(list(requested), width)
             parts = [part for cut in cuts for part in cut.parts]
+            self.last_poll += 1
+            held_until = platform.boot_time() + wait
+            poll = OpenPoll(self.last_poll, address, subscriptions, list(requested.values()), cuts, held_until)
+            if wait:
+                self._waiting_at[gid] = poll
             self._router.check_connection_later(gid, address)
-            result = await self._poll(address, parts, wait, wants_previous)
+            request = Poll(
+                self._watcher_id, int(1000 * wait), parts, wants_previous, max_partial_replies, visit.is_active
+            )
+            # Tasks that the call starts inherit the callback, so it must not keep the watches alive.
+            with ON_PARTIAL_REPLY.set(partial(self._on_partial_reply, gid, poll.number)):
+                result = await self._poll(address, request)
             self._waiting_at.pop(gid, None)
             code, body = (result.code, result.body) if result.error is None else (None, b"")
             denial = certificate_rejections.record(result, addresses, self._loop.time())
@@ -689,11 +720,14 @@ class WatchManager:
                     width = next_width(sum(cut.finished_shards for cut in cuts))
                     failures = 0
                     last_reply_at = self._loop.time()
-                    # The reply may have waited in a socket while this process was paused.
-                    served_at = min(platform.boot_time(), sent_at + wait)
-                    stamp = ReplyStamp(served_at, poll, is_full=len(body) >= OPTIONS.full_reply_bytes)
-                    if self._apply_reply(gid, list(requested.values()), updates, address, addresses, stamp):
+                    if self._apply_reply(gid, poll.requested, updates, address, addresses, poll.stamp(body)):
+                        if changes := sum([len(last.changes) for *_, last in updates if last.reset is None]):
+                            max_partial_replies = min(2 * max_partial_replies + 1, OPTIONS.max_partial_replies)
+                            address = self._replica_after(gid, poll, changes, visit)
                         continue
+            elif visit.is_active:
+                address = visit.end()
+                continue
             elif code is Code.DENIED:
                 for watch in dict.fromkeys(subscription.watch for subscription in subscriptions):
                     watch.end(PermissionDenied(body.decode(errors="replace")))
@@ -712,6 +746,7 @@ class WatchManager:
 
             # This replica cannot serve the poll, so try the next one after a backoff.
             failures += 1
+            max_partial_replies = 0
             if addresses:
                 next_index = (addresses.index(address) + 1) % len(addresses)
                 address = addresses[next_index]
@@ -730,6 +765,36 @@ class WatchManager:
         if not self._subscriptions[gid]:  # The group may have left for good.
             del self._subscriptions[gid]
             self._polls.pop(gid, None)
+
+    def _on_partial_reply(self, gid: Gid, number: int, reply: bytes) -> None:
+        """Apply a partial reply. Replace its poll unless a new one would be for the same subscriptions."""
+        poll = self._waiting_at.get(gid)
+        if poll is None or poll.number != number:
+            return  # The poll was cancelled, and the next one brings these changes again.
+        poll.has_partial_replies = True
+        result = CallResult.of(poll.address, reply)
+        updates = self._parse_updates(result.body, poll.cuts)
+        if updates is not None:
+            addresses = self._router.addresses(gid)
+            self._apply_reply(gid, poll.requested, updates, poll.address, addresses, poll.stamp(result.body))
+        is_outdated = updates is None or self._with_room(gid) != poll.subscriptions
+        if is_outdated and self._waiting_at.get(gid) is poll:  # A watch's callback may have replaced it.
+            self._start(gid, poll.address)
+
+    def _replica_after(self, gid: Gid, poll: OpenPoll, changes: int, visit: LeaderVisit) -> str:
+        """The replica to poll after a reply with so many changes."""
+        if changes > BULK_CHANGES:
+            return visit.end() if visit.is_active else poll.address
+        # A group of 0.18 sends no partial replies, and its leader would accept any number of visits.
+        if visit.has_begun or not poll.has_partial_replies:
+            return poll.address
+        leader = self._router.leader(gid, self._rng).address
+        if leader == poll.address or leader not in self._router.addresses(gid):
+            return poll.address
+        if not self._dialer.is_connected(leader):  # A dial must not delay a watch that works.
+            return poll.address
+        visit.begin(poll.address)
+        return leader
 
     def _end_if_replaced(self, unserved: Sequence[Subscription]) -> bool:
         """End these subscriptions' watches if their cluster is gone for good, and return whether it is."""
@@ -774,15 +839,12 @@ class WatchManager:
         due_at = min([subscription.due_at for subscription in subscriptions])
         return max(0.0, due_at - self._loop.time())
 
-    async def _poll(
-        self, address: str, segments: Sequence[WatchSegment], wait: float, wants_previous: bool
-    ) -> CallResult:
+    async def _poll(self, address: str, request: Poll) -> CallResult:
         """Send one long poll."""
         if not address:
             return CallResult.of(address, Unreachable("the group's addresses are unknown", was_sent=False))
-        requested = pack_poll(Poll(self._watcher_id, int(1000 * wait), segments, wants_previous))
         stall_seconds = LONG_POLL_SECONDS + OPTIONS.reply_grace_seconds
-        result = await self._caller.call(address, "kv.watch", requested, stall_seconds)
+        result = await self._caller.call(address, "kv.watch", pack_poll(request), stall_seconds)
         if result.error is not None:
             log.debug("a watch is switching to another replica: %s", result.error)
         return result

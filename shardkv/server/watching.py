@@ -5,6 +5,9 @@ cursor: the position up to which the watcher has seen the changes. If there is n
 replica can serve a poll, and needs no state for a watcher between two polls. A reply also confirms that the
 watcher is current, if the replica can prove that (`confirmations.py`).
 
+Changes that end a wait are sent as a partial reply (`wire/rpc/partial_replies.py`) if the watcher merely has to
+advance its cursors. The poll then waits again, which saves both ends the work of a new one.
+
 While polls wait, the replica scans its new changes, once for all of them. It does so at once, but limits the
 polls that it scans and replies to per second, and lowers that limit if they have many ranges. Changes
 accumulate meanwhile, so many watchers of busy keys get larger replies instead of more replies. Watchers that
@@ -25,6 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise, repeat
 from math import inf
+from typing import NamedTuple
 
 from shardkv.raft.errors import Busy
 from shardkv.raft.monitoring.stall import STALL_SECONDS
@@ -45,6 +49,7 @@ from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import Span, WatchCursor, WatchSegment, WatchUpdate, pack_updates, unpack_poll
+from shardkv.wire.rpc.partial_replies import PartialReplies
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
@@ -52,9 +57,12 @@ from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 # The longest time that one poll waits.
 MAX_WAIT_MS = 10_000
 MAX_WAITING_POLLS = 10_000  # The number of polls that may wait at one replica.
+FEW_POLLS = 16  # A leader at which this many polls wait accepts no visit (`client/watches/leader_visit.py`).
 MAX_RANGES = 100_000  # The number of ranges in one poll.
 # The limit on the changes in one reply, and on the cache of replies.
 REPLY_BYTES = 1 << 20
+# The limit on all partial replies to one poll. Only a new poll shows that the watcher keeps up with them.
+PARTIAL_BYTES = 256 << 10
 # Scans and replies are paced by these costs, which are several times the CPU time that they take.
 REPLY_SECONDS = 0.0005  # The cost of waking one poll, which allows 2,000 per second.
 SCAN_SECONDS = 0.000_015  # The cost of scanning for one poll.
@@ -68,6 +76,11 @@ RESPITE_SECONDS = 0.1
 RANGES_PER_POLL_COST = 3  # This many ranges cost as much time as one poll.
 
 
+class BackdatedReply(NamedTuple):
+    encoded: bytes
+    confirms_all: bool  # Whether it confirms every segment, so that the watcher keeps them all.
+
+
 @dataclass(frozen=True, slots=True)
 class SharedReply:
     """The reply to all polls with the same segments. It is valid until another entry is applied."""
@@ -79,7 +92,7 @@ class SharedReply:
     segments: tuple[WatchSegment, ...]
     updates: Sequence[WatchUpdate] = ()  # What `encoded` contains.
     is_current: bool = False  # Whether it was built right after a read barrier. Such a reply is not shared.
-    backdated: dict[int, bytes] = field(default_factory=dict)  # Its backdated encodings, by their age in ms.
+    backdated: dict[int, BackdatedReply] = field(default_factory=dict)  # Its backdated forms, by age in ms.
 
     @property
     def needs_proof(self) -> bool:
@@ -157,7 +170,7 @@ class WatchService(Service):
 
     async def poll(self, payload: bytes) -> bytes:
         """Serve one long poll (see `unpack_poll`). Raises MalformedFrame, RaftError."""
-        watcher, wait_ms, requested, wants_previous = unpack_poll(payload)
+        watcher, wait_ms, requested, wants_previous, max_partial_replies, is_visit = unpack_poll(payload)
         _validate(requested)
         segments = tuple(requested)
         clock = asyncio.get_running_loop().time
@@ -168,6 +181,8 @@ class WatchService(Service):
         if self._replica.is_stalled or watcher in self._to_reject:
             self._to_reject.discard(watcher)
             return reject(Code.RETRY, "this replica cannot follow its leader: watch at another one")
+        if is_visit and (not self._replica.is_leader or len(self.polls) >= FEW_POLLS):
+            return reject(Code.RETRY, "this replica is not a leader with few watchers: watch at another one")
         self._end_wait(watcher)  # The watcher has given up on its earlier poll.
         if self._linger_timer is None:
             self._await_commits(True, LINGER_SECONDS)
@@ -176,16 +191,19 @@ class WatchService(Service):
         # One that has asked for no wait needs a new proof, even if frozen keys extend its wait.
         max_age = min(wait_seconds / 2, STALL_SECONDS)
         has_waited = False
+        partial_replies = PartialReplies(max_partial_replies, PARTIAL_BYTES)
         while True:
             reply = await self._reply(segments, wants_previous, len(payload))
             if reply.is_final or reply.has_changes or clock() >= deadline:
                 is_early = wait_ms > 0 and clock() < deadline
-                if reply.needs_proof:
-                    if age_ms := self._confirmations.backdating_ms(inf if is_early else max_age):
-                        return self._backdate(segments, reply, age_ms)
-                    if is_early and has_waited:
-                        return self._backdate(segments, reply, self._confirmations.proof_age_ms(max_age))
-                return await self._confirm(watcher, segments, reply, wants_previous, len(payload))
+                needs_proof = reply.needs_proof
+                if needs_proof and (age_ms := self._confirmations.backdating_ms(inf if is_early else max_age)):
+                    return self._backdate(segments, reply, age_ms).encoded
+                if not (needs_proof and is_early and has_waited):
+                    return await self._confirm(watcher, segments, reply, wants_previous, len(payload))
+                backdated = self._backdate(segments, reply, self._confirmations.proof_age_ms(max_age))
+                if not (backdated.confirms_all and partial_replies.send(backdated.encoded)):
+                    return backdated.encoded
             segments = reply.segments  # Advance the cursors past the changes that do not matter.
             position, may_wait = await self._wait(watcher, segments, deadline - clock())
             has_waited = self._was_polled = True
@@ -208,12 +226,13 @@ class WatchService(Service):
             self._replica.await_commits(False)
         self._was_polled = False
 
-    def _backdate(self, segments: Sequence[WatchSegment], reply: SharedReply, age_ms: int) -> bytes:
+    def _backdate(self, segments: Sequence[WatchSegment], reply: SharedReply, age_ms: int) -> BackdatedReply:
         """The form of a reply that confirms its segments as of that long ago, or with 0 not at all."""
         if age_ms not in reply.backdated:
             pairs = zip(segments, reply.updates, strict=True)
             updates = [self._confirmations.backdated(segment, update, age_ms) for segment, update in pairs]
-            reply.backdated[age_ms] = ok_reply(pack_updates(updates))
+            confirms_all = all(update.proof_age_ms for update in updates)
+            reply.backdated[age_ms] = BackdatedReply(ok_reply(pack_updates(updates)), confirms_all)
             self._replies_bytes += len(reply.encoded)
         return reply.backdated[age_ms]
 

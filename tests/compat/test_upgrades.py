@@ -17,7 +17,7 @@ pytestmark = pytest.mark.processes
 
 # One clerk runs every kind of operation, with TTLs, locks and watches. The keys lie in all shards.
 PROGRAM = """
-import sys
+import sys, threading
 from shardkv import Change, ShardClerk
 
 name = sys.argv[2]
@@ -55,6 +55,13 @@ with ShardClerk(sys.argv[1].split(","), timeout=30.0) as clerk:
     assert 1900 < ttls[0] <= 2000 and 2900 < ttls[1] <= 3000, ttls
     changes = clerk.watch(high)
     assert next(each for each in changes if isinstance(each, Change)).value == b"2"
+    for number in range(12):  # Between a new clerk and new replicas, these come as partial replies.
+        clerk.put(high, b"%d" % number)
+        assert next(changes).value == b"%d" % number
+    queue = clerk.queue(name)
+    threading.Timer(0.2, queue.put, [b"job"]).start()
+    queue.finish(*queue.take())
+    queue.close()
     clerk.expire(high, 1)
     assert next(each for each in changes if isinstance(each, Change) and each.value is None).key == high
     changes.close()

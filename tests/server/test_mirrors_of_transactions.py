@@ -484,7 +484,7 @@ async def test_a_mirror_of_one_group_needs_no_further_poll(world):
             await atomic.commit()
             await asyncio.sleep(SOON)
             assert mirror[LOW] == b"%d" % len(keys)
-    assert not any(segment.is_probe for call in poll.call_args_list for segment in call.args[2])
+    assert not any(segment.is_probe for call in poll.call_args_list for segment in call.args[2].segments)
 
 
 @two_groups

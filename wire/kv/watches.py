@@ -267,6 +267,8 @@ class Poll(NamedTuple):
     wait_ms: int  # How long the server may wait for an update.
     segments: Sequence[WatchSegment]
     wants_previous: bool = False  # Whether the reply should have the changes' previous values.
+    max_partial_replies: int = 0  # See `wire/rpc/partial_replies.py`. A server of 0.18 sends none.
+    is_visit: bool = False  # Whether only a leader with few watchers should serve it.
 
 
 def pack_poll(poll: Poll) -> bytes:
@@ -275,6 +277,7 @@ def pack_poll(poll: Poll) -> bytes:
     packer.strings.append(poll.watcher)
     for segment in poll.segments:
         packer.segment(segment)
+    packer.numbers += (poll.max_partial_replies, poll.is_visit)
     if any(segment.scope for segment in poll.segments):
         # A server of 0.18 takes these strings as a request for previous values, which the clerk ignores.
         for segment in poll.segments:
@@ -293,13 +296,15 @@ def unpack_poll(data: bytes) -> Poll:
     if len(watcher) != WATCHER_BYTES:
         raise MalformedFrame(f"the name of a watcher must have {WATCHER_BYTES} bytes")
     requested = [unpacker.segment() for _ in range(segments)]
+    # A clerk of 0.18 sends neither number. Delete in 0.20.
+    max_partial_replies, is_visit = (0, 0) if unpacker.is_exhausted else unpacker.numbers(2)
     if not unpacker.is_exhausted:
         for position, segment in enumerate(requested):
             has_scope, is_probe = unpacker.numbers(2)
             if has_scope:
                 requested[position] = replace(segment, scope=unpacker.spans(1)[0], is_probe=bool(is_probe))
     wants_previous = unpacker.has_strings
-    return Poll(watcher, wait_ms, requested, wants_previous)
+    return Poll(watcher, wait_ms, requested, wants_previous, max_partial_replies, bool(is_visit))
 
 
 def pack_updates(updates: Sequence[WatchUpdate]) -> bytes:

@@ -21,6 +21,7 @@ Special cases:
 
     blocking_stream.py      a stream that a blocking caller uses from its own thread
     message_size.py         turns a request or a reply that is too large for a message into an error
+    partial_replies.py      lets a long poll send results while it goes on
     held_calls.py           keeps the calls that a server holds back from blocking their stream
     handoff.py              passes gRPC connections from a node to its replicas
     ready_connection.py     replies to a readiness or liveness probe

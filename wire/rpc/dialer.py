@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.wire.calls import (
     BACKGROUND_CALLS,
+    LONG_POLLS,
     CertificateRejected,
     Code,
     ConnectionBroken,
@@ -35,7 +36,7 @@ from shardkv.wire.rpc import abandoned_replicas
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, FoundingId, HandshakeRejected
-from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.interface import ON_PARTIAL_REPLY, Dialer
 from shardkv.wire.rpc.lookups import lookup_failure, timeout_text
 from shardkv.wire.rpc.message_size import reject_large_request
 from shardkv.wire.rpc.resolver import Resolver, resolve, shared_resolver
@@ -179,6 +180,8 @@ class _ClientStream(Stream):
                     if payload and payload[0] in _MISDIRECTED_CODES:
                         self._connection.confirm_ip()
                     self._connection.complete_call(number, payload or b"")
+                elif kind == MESSAGE and number:
+                    self._connection.on_partial_reply(number, payload or b"")
                 elif kind == MESSAGE:
                     self._connection.on_message(payload or b"")
                 elif kind == PING:
@@ -302,6 +305,7 @@ class Connection:
         # ---- Calls and streams
         # This has the callback and the timer of each call that waits for its reply, by number.
         self._calls: dict[int, tuple[ReplyCallback, asyncio.Handle]] = {}
+        self._partial_callbacks: dict[int, Callable[[bytes], None]] = {}  # Those of long polls, by number.
         self._last_call_number = 0
         self._stream: _ClientStream | None = None
         # The streams with an old login, each with the number of its last call.
@@ -484,6 +488,8 @@ class Connection:
                 future.set_result(reply)
 
         number = self.start_call(method, payload, timeout, done)
+        if method in LONG_POLLS and (callback := ON_PARTIAL_REPLY.get()) is not None:
+            self._partial_callbacks[number] = callback
         try:
             return await future
         except asyncio.CancelledError:
@@ -491,6 +497,11 @@ class Connection:
             raise
         finally:
             self._forget(number)
+            self._partial_callbacks.pop(number, None)
+
+    def on_partial_reply(self, number: int, reply: bytes) -> None:
+        if (callback := self._partial_callbacks.get(number)) is not None:
+            callback(reply)
 
     @property
     def has_unsent(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from math import inf
 from typing import Protocol
@@ -18,6 +19,8 @@ from shardkv.wire.rpc.resolver import Resolver
 
 RttLookup = Callable[[str], float]
 """See `Dialer.rtt`."""
+ON_PARTIAL_REPLY: ContextVar[Callable[[bytes], None] | None] = ContextVar("ON_PARTIAL_REPLY", default=None)
+"""The callback for the partial replies to the current task's long poll (`partial_replies.py`)."""
 
 _running_calls: set[asyncio.Task[bytes]] = set()  # The event loop has only weak references to tasks.
 

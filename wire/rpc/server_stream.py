@@ -21,6 +21,7 @@ from shardkv.wire.rpc.fairness import CONNECTION, OWNER
 from shardkv.wire.rpc.handshake import Authenticator, Channel, Greeting
 from shardkv.wire.rpc.held_calls import HeldCalls
 from shardkv.wire.rpc.message_size import READ_ONLY_CALLS, sendable_reply
+from shardkv.wire.rpc.partial_replies import SEND_PARTIAL_REPLY
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
     CALL,
@@ -539,6 +540,8 @@ class ServerStream(Stream):
     async def _run_call(self, number: int, method: str, payload: bytes, rechecks: int) -> None:
         OWNER.set(self._inbound.owner)
         CONNECTION.set(self._held)
+        if method in LONG_POLLS:
+            SEND_PARTIAL_REPLY.set(partial(self._send_partial_reply, number, method, payload))
         try:
             reply = self._within_limits(method, await self._handler(method, payload))
         except Exception:
@@ -552,6 +555,16 @@ class ServerStream(Stream):
         if method not in self._fast_paths:
             self._authorizer.charge_reply(self.caller, len(reply))
         self._reply(number, reply)
+
+    def _send_partial_reply(self, number: int, method: str, payload: bytes, reply: bytes) -> bool:
+        """Send it, unless the client reads too slowly, or its permissions have changed."""
+        if self._paused or not self.is_open:
+            return False
+        if recheck_permissions(self._authorizer, self.caller, method, payload) is not None:
+            return False
+        self._authorizer.charge_reply(self.caller, len(reply))
+        self.send_record(MESSAGE, number, "", reply)
+        return True
 
     def _within_limits(self, method: str, reply: bytes) -> bytes:
         """The reply itself, or a rejection if it fits into no message, or if a read would overfill the queue.

@@ -128,10 +128,12 @@ async def test_a_burst_reaches_all_workers_and_busy_ones_stop_watching(world: Wo
     await asyncio.gather(*[crew.producer.put("job") for _ in range(6)])
     assert [await asyncio.wait_for(crew.takers.get(), AT_ONCE) for _ in range(6)] == list(range(6))
     assert [await crew.taker_of_a_job() for _ in range(2)] == [6, 7]
+    world.network.sent.clear()
     with count_requests(world) as requests:
         await crew.producer.put("job")
         await asyncio.sleep(1)
-    assert methods(requests).count("kv.watch") == 1  # The first worker has never seen a rival.
+    watch_replies = methods(requests).count("kv.watch") + world.network.sent["partial replies"]
+    assert watch_replies == 1  # The first worker has never seen a rival.
 
 
 @in_small_world

@@ -6,6 +6,7 @@ from shardkv.access.authorizer import AccessControl
 from shardkv.wire.calls import LONG_POLLS, Handler
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.message_size import READ_ONLY_CALLS
+from shardkv.wire.rpc.partial_replies import SEND_PARTIAL_REPLY
 from shardkv.wire.security.auth import Caller, Login, recheck_permissions
 from shardkv.wire.security.secrets import Verifier
 
@@ -32,6 +33,10 @@ class LoginGate:
         if (rejection := self.access.rejection(caller, method, payload)) is not None:
             return rejection
         changes, admitted = self._changes, self.access.admit(caller, method, payload)
+        if (send := SEND_PARTIAL_REPLY.get()) is not None:
+            SEND_PARTIAL_REPLY.set(
+                lambda reply: not recheck_permissions(self.access, caller, method, admitted) and send(reply)
+            )
         reply = await handler(method, admitted)
         if method in LONG_POLLS or (changes != self._changes and method in READ_ONLY_CALLS):
             return recheck_permissions(self.access, caller, method, admitted) or reply

@@ -12,14 +12,14 @@ stream of their own, which the link's other messages overtake at half of the ban
 
 A call fails as one through `wire/rpc/dialer.py` does when its connection breaks: soon after the serving process
 dies, or after some seconds of silence if the request or the reply was lost. The size of a message is
-limited as on a real stream.
+limited as on a real stream. A call's partial replies arrive in order, and before its reply.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -31,11 +31,19 @@ from shardkv.raft.bypass import Bypasses
 from shardkv.raft.piggyback import Piggyback
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
-from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, ReplyCallback, Unreachable
+from shardkv.wire.calls import (
+    LONG_POLLS,
+    CertificateRejected,
+    ConnectionBroken,
+    Handler,
+    ReplyCallback,
+    Unreachable,
+)
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.fairness import CONNECTION
-from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.interface import ON_PARTIAL_REPLY, Dialer
 from shardkv.wire.rpc.message_size import reject_large_request, sendable_reply
+from shardkv.wire.rpc.partial_replies import SEND_PARTIAL_REPLY
 from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
@@ -391,6 +399,9 @@ class SimNetwork:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[bytes] = loop.create_future()
         is_bulk = IS_BULK.get()
+        on_partial = ON_PARTIAL_REPLY.get() if method in LONG_POLLS else None
+        caller_context = on_partial and contextvars.copy_context()
+        partial_replies: deque[bytes] = deque()  # Those that are on their way.
 
         def fail(reason: str, has_left: bool = True, kind: type[Unreachable] = Unreachable) -> None:
             if self._is_silent(source, target):  # The stream's pings go on if the call was cancelled.
@@ -405,8 +416,25 @@ class SimNetwork:
         def rejected() -> None:
             fail("the server closed the connection before the login", has_left=False, kind=CertificateRejected)
 
+        def send_partial(process: _Process, payload: bytes) -> bool:
+            if not process.host.alive or (source, target) in self.revoked_links:
+                return False
+            partial_replies.append(payload)
+            arrives = partial(unless_held, partial_arrives, is_reply=True)
+            self.transmit(target, source, arrives, once=True, lost=broke, size=len(payload))
+            return True
+
+        def partial_arrives() -> None:
+            """Deliver the oldest one, because a stream keeps their order."""
+            if partial_replies and not answer.done():
+                self.sent["partial replies"] += 1
+                self.note_arrival(f"answer to {method}", target, source, partial_replies[0])
+                loop.call_soon(on_partial, partial_replies.popleft(), context=caller_context)
+
         def reply(payload: bytes) -> None:
             if not answer.done():
+                while partial_replies:
+                    partial_arrives()
                 self.note_arrival(f"answer to {method}", target, source, payload)
                 self._streams.add((source, target))
                 answer.set_result(payload)
@@ -423,6 +451,8 @@ class SimNetwork:
                 if (work := self.work_seconds.get(target)) is not None:
                     await asyncio.sleep(self._queue(target, work(method, payload)))
                 CONNECTION.set(source)
+                if on_partial is not None:
+                    SEND_PARTIAL_REPLY.set(partial(send_partial, process))
                 result = sendable_reply(method, await process.handler(method, payload))
             finally:
                 del self._serving[number]
@@ -439,7 +469,8 @@ class SimNetwork:
             else:
                 self.note_arrival(method, source, target, payload)
                 self._served = number = self._served + 1
-                task = loop.create_task(serve(process, number), context=process.host.context)
+                context = process.host.context if on_partial is None else process.host.context.copy()
+                task = loop.create_task(serve(process, number), context=context)
                 self._serving[number] = task, target, source, broke
 
         # The interface guarantees that a request is delivered at most once.
