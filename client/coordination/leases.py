@@ -8,7 +8,8 @@ reports success.
 
 A caller waits for its turn in the lock's queue (`lock_queue.py`), and then tries the key that the leader names.
 The leader cannot name one if a semaphore's slots lie in several groups, so the first waiter then watches them
-itself.
+itself. A lone caller that expects a free lock tries the key first, and joins the queue only if the leader
+rejects that. It thus needs one round trip instead of two.
 
 If an acquisition succeeds after its caller was cancelled or timed out, the key is released as soon as the reply
 arrives.
@@ -30,6 +31,7 @@ from typing import Protocol
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.core.deadlines import clean_up_timeout
+from shardkv.client.core.operation_table import OperationTable
 from shardkv.client.core.operations import LEASE_TRAFFIC, READ_TRAFFIC, WRITE_TRAFFIC, LeaseSession, Operation
 from shardkv.client.core.orphans import Orphans
 from shardkv.client.core.requests import Ttl, check_key, check_seconds, check_value, quoted, ttl_seconds
@@ -53,7 +55,15 @@ from shardkv.wire.calls import StartCall
 from shardkv.wire.kv.entries import FOR_TRANSACTION, fencing_token_in, unpack_entry
 from shardkv.wire.kv.frames import GET, HOLD, RELEASE, RENEW, TTL, Limits, Status
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS, Action, Outcome, lock_keys
-from shardkv.wire.kv.ttl import MAX_HOLD_MS, MIN_HOLD_MS, NUMBERED, pack_hold, pack_release, pack_renew
+from shardkv.wire.kv.ttl import (
+    MAX_HOLD_MS,
+    MIN_HOLD_MS,
+    NUMBERED,
+    UNLESS_CONTENDED,
+    pack_hold,
+    pack_release,
+    pack_renew,
+)
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.upgrades import NOT_YET_REASON
 from shardkv.wire.util.log_throttle import LogThrottle
@@ -87,6 +97,13 @@ class LeaseOptions:
     free_slot_seconds: float = 0.1
     # A clerk warns at most this often that a caller may be waiting for itself.
     reentry_warning_seconds: float = 60.0
+    # A clerk remembers up to this many locks that were not free. Their next callers begin in the queue.
+    max_contended_locks: int = 1000
+    # A caller lets an earlier one that has skipped the queue join it first, but waits at most this long.
+    precedence_seconds: float = 0.1
+    # A leader of 0.18 wastes a log entry on a caller that skips the queue, so none does for this long.
+    # Delete in 0.20.
+    old_leader_seconds: float = 60.0
 
     def retry_seconds(self, ttl: float) -> float:
         """Return the delay after a renewal that has failed."""
@@ -282,6 +299,7 @@ ReplyFuture = asyncio.Future[tuple[int, bytes]]
 class KeepAliveOwner(Protocol):
     """What the keep-alive needs from its clerk (`ExtendedCore`)."""
 
+    operations: OperationTable
     orphans: Orphans
 
     def submit(self, operation: Operation, traffic_class: int) -> None: ...
@@ -316,6 +334,9 @@ class LeaseKeepAlive:
         self.lock_queues = QueueClient(send_request, router, self._probe, rng)
         self._leases: dict[Lease, None] = {}
         self._locks: dict[bytes, Lease] = {}  # The newest lease of each lock that is held, by its key.
+        self._contended: set[bytes] = set()  # The locks that were not free when this clerk last wanted them.
+        self._skipping: dict[bytes, asyncio.Event] = {}  # For an attempt that skips the queue, its end.
+        self._may_skip_at = -inf  # Delete in 0.20.
         self._scheduler = scheduler
         self._releases: set[ReplyFuture] = set()
         self._reentry_warnings = LogThrottle(OPTIONS.reentry_warning_seconds)
@@ -345,14 +366,54 @@ class LeaseKeepAlive:
         own = None if request.slots else self._locks.get(request.raw_name)
         if own is not None and own.is_valid and own.caller.runner is caller.runner:
             await self._check_reentry(request, own)
+        deadline = inf if request.wait is None else self.loop.time() + request.wait
+        if earlier_attempt := self._skipping.get(request.raw_name):
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(min(deadline, self.loop.time() + OPTIONS.precedence_seconds)):
+                    await earlier_attempt.wait()
+        elif self._may_skip_queue(request):
+            lease = new_lease(request.raw_name)
+            if await self._try_without_queue(lease):
+                return lease
         place = Place(self.lock_queues, request.raw_name, request.slots, request.keys[0])
         try:
-            lease = await self._acquire_in_turn(request, place, new_lease)
+            lease = await self._acquire_in_turn(request, place, new_lease, deadline)
         except BaseException:
             place.leave()
             raise
+        finally:
+            self._record_contention(request.raw_name, is_contended=not place.was_alone)
         self.loop.call_soon(place.leave, True)  # Let the new holder run before it leaves the queue.
         return lease
+
+    def _may_skip_queue(self, request: LockRequest) -> bool:
+        """Whether this is a plain lock that seems free, and its caller would learn at once if it is not."""
+        if request.slots or request.raw_name in self._locks or request.raw_name in self._contended:
+            return False
+        # The shard map or the clerk's other writes would delay the hold, while later callers join the queue.
+        is_ready = self.lock_queues.router.config is not None and not self._owner.operations.last_writes
+        return is_ready and self.loop.time() >= self._may_skip_at
+
+    async def _try_without_queue(self, lease: Lease) -> bool:
+        """Acquire a lock with one write if it is free and has no waiters, and return whether that succeeded."""
+        self._skipping[lease.key] = asyncio.Event()
+        try:
+            return await self._try_acquire(lease, ends_if_rejected=True, further_flags=UNLESS_CONTENDED)
+        except CertificateSuspected:
+            return False
+        except BadRequest:  # Delete in 0.20.
+            self._may_skip_at = self.loop.time() + OPTIONS.old_leader_seconds
+            return False
+        finally:
+            self._skipping.pop(lease.key).set()
+
+    def _record_contention(self, name: bytes, is_contended: bool) -> None:
+        if not is_contended:
+            self._contended.discard(name)
+            return
+        if len(self._contended) >= OPTIONS.max_contended_locks:
+            self._contended.clear()
+        self._contended.add(name)
 
     async def _check_reentry(self, request: LockRequest, own: Lease) -> None:
         """Reject a request from the task or thread that has acquired `own`, or warn if it may still succeed."""
@@ -368,7 +429,7 @@ class LeaseKeepAlive:
             )
 
     async def _acquire_in_turn(
-        self, request: LockRequest, place: Place, new_lease: Callable[[bytes], Lease]
+        self, request: LockRequest, place: Place, new_lease: Callable[[bytes], Lease], deadline: float
     ) -> Lease:
         """Wait in the lock's queue, and try to acquire a key whenever the queue allows it.
 
@@ -377,7 +438,6 @@ class LeaseKeepAlive:
         a write early, because only the queue's polls can confirm the rejection
         (`transport/certificate_rejections.py`).
         """
-        deadline = inf if request.wait is None else self.loop.time() + request.wait
         action = Action.TRY if request.wait == 0 else Action.WAIT
         # Only a waiter that has to look for a free key itself (`Outcome.FIRST`) uses these two.
         watch: WatchBuffer | None = None
@@ -604,11 +664,11 @@ class LeaseKeepAlive:
             async with unless_rejected(operation):
                 await reply
 
-    async def _try_acquire(self, lease: Lease, ends_if_rejected: bool = False) -> bool:
-        """Try once to acquire the key, and return whether that succeeded. See `holder` for the option."""
+    async def _try_acquire(self, lease: Lease, ends_if_rejected: bool = False, further_flags: int = 0) -> bool:
+        """Try once to acquire the key, and return whether that succeeded. `holder` explains the option."""
         sent_at = boot_time()
         request = lease.request
-        operation, reply = self._submit_acquire(lease, request.flags)
+        operation, reply = self._submit_acquire(lease, request.flags | further_flags)
         async with unless_rejected(operation) if ends_if_rejected else nullcontext():
             status, fence = await self._wait_for_acquisition(lease, operation, reply)
         if status != Status.OK:

@@ -107,6 +107,11 @@ class Place:
         self.is_denied = False  # Whether the queue has denied this waiter's last request.
         client.places[self] = None
 
+    @property
+    def was_alone(self) -> bool:
+        """Whether the last reply has shown that the lock is free, and has no other waiter."""
+        return self._has_provisional_turn
+
     async def request(self, action: Action, timeout: float, wait: float = 0.0) -> QueueReply:
         """Return this waiter's outcome, after waiting up to `wait` seconds for a turn. Raises ShardKVError.
 

@@ -108,9 +108,11 @@ class OneGroup(Dialer):
     def arrive(self, frame: bytes) -> bytes:
         """A write frame arrives at the leader."""
         header = frames.check_frame(frame, frames.WRITE, self.limits)
-        admission = Admission(frame, header, self.limits, self.has_space)
-        taken = admission.frame
-        answered = self._log(commands.frame(taken, self.limits.value_bytes)) if taken is not None else None
+        with self.lock_queues.implicit_turns(frame) as (unflagged, contended):
+            held = dict.fromkeys(contended, frames.Status.CONTENDED)
+            admission = Admission(unflagged, header, self.limits, self.has_space, held=held)
+            taken = admission.frame
+            answered = self._log(commands.frame(taken, self.limits.value_bytes)) if taken is not None else None
         return admission.reply(self.machine.clock_ms, answered, lambda shard: None)
 
     async def read(self, frame: bytes) -> bytes:

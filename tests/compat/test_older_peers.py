@@ -52,6 +52,7 @@ async def test_a_rejected_frame_names_the_remedy_and_writes_nothing(group, clerk
 
 
 async def take_lock(clerk):
+    clerk._core.keep_alive._contended.add(b"k")  # Such a server would also reject a hold that skips the queue.
     async with clerk.lock("k"):
         pass
 

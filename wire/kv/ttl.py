@@ -31,6 +31,9 @@ RENEW = struct.Struct("<QQ")  # The fields are the fencing token and the TTL.
 # The flags of a hold. With `NUMBERED`, the stored value begins with the fencing token. With `TAKES_OVER`, the
 # hold replaces an existing key.
 NUMBERED, TAKES_OVER = 1, 2
+# This flag is for the leader, which either removes it or rejects the hold (`contention/lock_queues.py`). In the
+# log, it would make the hold a BAD_OPERATION at replicas of every release.
+UNLESS_CONTENDED = 4
 # A lease lasts from two seconds to one hour.
 MIN_HOLD_MS, MAX_HOLD_MS = 2000, 3_600_000
 
@@ -90,6 +93,14 @@ def unpack_hold(value: bytes) -> tuple[int, int, bytes]:
     if flags & ~(NUMBERED | TAKES_OVER):
         raise MalformedFrame(f"a hold with the unknown flags {flags:#x}")
     return _checked_hold(ttl_ms), flags, value[HOLD.size :]
+
+
+def without_contention_flag(value: bytes) -> bytes | None:
+    """Return the value of a hold without `UNLESS_CONTENDED`, or None if it does not have that flag."""
+    ttl_ms, flags = HOLD.unpack_from(value) if len(value) >= HOLD.size else (0, 0)
+    if not flags & UNLESS_CONTENDED:
+        return None
+    return pack_hold(ttl_ms, flags & ~UNLESS_CONTENDED, value[HOLD.size :])
 
 
 def pack_renew(fencing_token: int, ttl_ms: int) -> bytes:

@@ -452,6 +452,8 @@ class ReplyHandler:
                 scattered.append(operation)
             elif status == Status.ABANDONED:
                 self._operations.on_abandoned(operation)
+            elif status == Status.CONTENDED and operation.kind in (frames.HOLD, frames.ABANDON):
+                self._on_contended(operation)
             elif status >= FIRST_BUSY:
                 throttled.setdefault(status, []).append(operation)
             elif status < FIRST_UNRECORDED:
@@ -492,6 +494,14 @@ class ReplyHandler:
         if moved:
             self._clerk.on_wrong_group(shard, self._gid, 0, ())
             self.retry(tuple(moved), f"shard {shard} was split")
+
+    def _on_contended(self, hold: Operation) -> None:
+        """Handle a hold whose lock is not free. The holder may be an earlier attempt of this very operation."""
+        if not hold.outcome_unknown:
+            self._operations.complete([hold], bytes([Status.CONTENDED]), [b""])
+            return
+        hold.kind, hold.value = frames.ABANDON, b""  # The reply has that attempt's result, if it was applied.
+        self.retry((hold,), immediately=True)
 
     def _reject(
         self, operations: Iterable[Operation], make_error: Callable[[str], ShardKVError], text: str

@@ -12,6 +12,10 @@ The first caller of a free lock gets a *provisional* turn, without a read barrie
 that the barrier would. It learns no ticket, since this leader may be deposed. And it need not leave: the leader
 drops it once the key is taken. If an outsider was faster, it joins again like a new caller.
 
+A caller that expects a free lock saves that request too. It sends its HOLD with `UNLESS_CONTENDED`, and has an
+*implicit* turn until the reply. If the key exists or another caller wants it, the leader rejects the HOLD at
+once, without a log entry, and the caller joins the queue.
+
 A waiter is dropped when its connection closes, and when it has neither polled nor used its turn for a second.
 If it is alive, it returns with its ticket and regains its place. In the same way, the waiters rebuild their
 queue after a leader change or a migration. The first one to return pauses the queue, so that the others can
@@ -28,14 +32,15 @@ from __future__ import annotations
 import asyncio
 import re
 from bisect import insort
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
 from operator import attrgetter
 
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
+from shardkv.server.contention.fence_holds import Write
 from shardkv.server.service import CallHandler, Service
 from shardkv.state import layout
 from shardkv.state.change_buffer import ChangesGone
@@ -44,7 +49,7 @@ from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.values import value_in
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import HOLD, RELEASE, Limits
+from shardkv.wire.kv.frames import HOLD, RELEASE, Limits, Section
 from shardkv.wire.kv.lock_queue import (
     NO_TICKET,
     Action,
@@ -56,10 +61,11 @@ from shardkv.wire.kv.lock_queue import (
     pack_reply,
     unpack_request,
 )
-from shardkv.wire.kv.ttl import pack_release
+from shardkv.wire.kv.ttl import pack_release, without_contention_flag
 from shardkv.wire.rpc.fairness import OWNER, FairSlots
 from shardkv.wire.util.tasks import cancel, resolve
 
+HOLDS = re.compile(re.escape(bytes([HOLD])))
 HOLDS_AND_RELEASES = re.compile(b"[%s]" % re.escape(bytes([HOLD, RELEASE])))
 
 
@@ -144,6 +150,7 @@ class LockQueues(Service):
         self._limits = limits
         self.queues: dict[tuple[bytes, int], LockQueue] = {}
         self._by_key: dict[bytes, list[LockQueue]] = {}
+        self._implicit_turns: set[bytes] = set()  # Their keys. Each belongs to a frame that awaits its reply.
         self._slots = FairSlots(options.max_waiters)
         self._key_bytes = 0  # The sum of the queues' sizes.
         self._issued_tickets = 0
@@ -178,7 +185,8 @@ class LockQueues(Service):
         if waiter.has_left:
             return QueueReply(Outcome.WAITING)
         is_alone = len(queue.waiters) == 1 and waiter.ticket == request.ticket == NO_TICKET
-        if is_alone and queue.is_served and not (queue.tokens or queue.pause or request.slots):
+        is_free = not queue.tokens and request.name not in self._implicit_turns
+        if is_alone and is_free and queue.is_served and not (queue.pause or request.slots):
             waiter.is_provisional = True
             self._join(queue, waiter, NO_TICKET)
         elif waiter.ticket == NO_TICKET or waiter.is_provisional:
@@ -352,7 +360,7 @@ class LockQueues(Service):
             queue.line[0].wake()
             return
         free = (key for key in queue.keys if key not in queue.tokens or key == released)
-        keys = [key for key in free if key not in queue.turns]
+        keys = [key for key in free if key not in queue.turns and key not in self._implicit_turns]
         without_turn = (waiter for waiter in queue.line if waiter.turn is None)
         for key, waiter in zip(keys, without_turn, strict=False):
             waiter.turn = key
@@ -364,6 +372,43 @@ class LockQueues(Service):
         if waiter.turn is not None:
             del queue.turns[waiter.turn]
         waiter.turn, waiter.knows_turn = None, False
+
+    @contextmanager
+    def implicit_turns(self, frame: bytes) -> Iterator[tuple[bytes, set[Write]]]:
+        """Give the holds with `UNLESS_CONTENDED` their turns, while the block writes this well-formed frame.
+
+        Yields the frame in which these have lost the flag, and the holds to reject. Raises RaftError.
+        """
+        self._replica.check_leader()
+        keys: list[bytes] = []
+        contended: set[Write] = set()
+        sections = list(frames.unpack_sections(frame))
+        try:
+            for section, at, plain in _flagged_holds(sections):
+                key = section.keys[at]
+                if self._is_contended(key):
+                    contended.add((HOLD, key, section.values[at]))
+                else:
+                    section.values[at] = plain
+                    self._implicit_turns.add(key)
+                    keys.append(key)
+            yield frames.with_sections(frame, sections), contended
+        finally:
+            self._end_implicit_turns(keys)
+
+    def _is_contended(self, key: bytes) -> bool:
+        if key in self._by_key or key in self._implicit_turns:
+            return True
+        with self._replica.guard_read():
+            return self._machine.engine.get(layout.data_key(key)) is not None
+
+    def _end_implicit_turns(self, keys: list[bytes]) -> None:
+        """A hold may have failed. A caller that has joined a queue meanwhile then gets the turn."""
+        self._catch_up()
+        self._implicit_turns.difference_update(keys)
+        for key in keys:
+            for queue in self._by_key.get(key, ()):
+                self._give_turns(queue)
 
     def on_proposal(self, frame: bytes) -> bool:
         """Give turns for the keys that this write frame releases, and return whether that has woken a waiter.
@@ -377,7 +422,8 @@ class LockQueues(Service):
             for kind, key, value in zip(section.kinds, section.keys, section.values, strict=True):
                 for queue in self._by_key.get(key, ()):
                     turn = queue.turns.get(key)
-                    if kind == HOLD and (turn is None or not turn.knows_turn):
+                    is_in_turn = key in self._implicit_turns or (turn is not None and turn.knows_turn)
+                    if kind == HOLD and not is_in_turn:
                         # No waiter was told to try this key, so the caller is an outsider.
                         self._schedule_outsiders(queue, self._options.seen_outsiders_interval_seconds)
                     elif kind == RELEASE and turn is None and value == pack_release(queue.tokens.get(key, 0)):
@@ -472,6 +518,19 @@ class LockQueues(Service):
                 else:
                     (token,) = self._machine.expiry.fencing_tokens([key])
                     queue.tokens[key] = token if value.startswith(b"%d " % token) else 0
+
+
+def asks_for_turns(frame: bytes) -> bool:
+    """Whether a well-formed write frame needs `LockQueues.implicit_turns`."""
+    return frames.has_kind(frame, HOLDS) and any(_flagged_holds(frames.unpack_sections(frame)))
+
+
+def _flagged_holds(sections: Iterable[Section]) -> Iterator[tuple[Section, int, bytes]]:
+    """The holds with `UNLESS_CONTENDED`: the section and the position of each, and its value without that."""
+    for section in sections:
+        for at, kind in enumerate(section.kinds):
+            if kind == HOLD and (plain := without_contention_flag(section.values[at])):
+                yield section, at, plain
 
 
 def _epoch_of(descriptor: ShardDescriptor) -> int:

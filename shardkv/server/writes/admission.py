@@ -11,7 +11,7 @@ write.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 
 from shardkv.server.contention.fence_holds import Write
 from shardkv.server.writes.low_space import is_accepted_on_low_space
@@ -60,9 +60,9 @@ class Admission:
         limits: Limits,
         has_space: bool,
         is_full: bool = False,
-        held: Collection[Write] = (),
+        held: Mapping[Write, Status] = {},
     ) -> None:
-        """`is_full` means that not even deletes can commit. Read fences hold back the writes in `held`."""
+        """`is_full` means that not even deletes can commit. `held` has the statuses of further rejections."""
         sections = list(frames.unpack_sections(frame))
         self._shards = [section.shard for section in sections]
         self._statuses = [
@@ -121,7 +121,12 @@ def not_served(machine: ShardMachine, shard: int) -> bytes | None:
 
 
 def _admission_statuses(
-    section: Section, frame_kind: int, limits: Limits, has_space: bool, is_full: bool, held: Collection[Write]
+    section: Section,
+    frame_kind: int,
+    limits: Limits,
+    has_space: bool,
+    is_full: bool,
+    held: Mapping[Write, Status],
 ) -> bytes:
     """A status for each operation: `ACCEPTED`, or the reason for its rejection."""
     statuses = bytearray()
@@ -148,7 +153,7 @@ def _admission_statuses(
         elif kind in KINDS_WITH_BODY and _has_long_key(kind, value, limits):
             statuses.append(Status.KEY_SIZE)
         elif held and (kind, key, value) in held:
-            statuses.append(Status.LOCKED)
+            statuses.append(held[kind, key, value])
         else:
             statuses.append(ACCEPTED)
             continue

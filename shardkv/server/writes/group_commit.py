@@ -32,6 +32,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
+from shardkv.server.contention.lock_queues import asks_for_turns
 from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.state.machine import ShardMachine
 from shardkv.state.write_context import FRAME_BYTES
@@ -123,6 +124,7 @@ class GroupCommit:
             or max_seen_ms > now_ms + self._max_offset_ms
             or appends > self._max_appends
             or self._obstacles(size, remaining_ms)
+            or (version >= TTL_VERSION and asks_for_turns(frame))
         ):
             return False
         has_successor = version >= TTL_VERSION and self.prompts_successor(frame)

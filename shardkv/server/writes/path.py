@@ -17,7 +17,7 @@ from shardkv.raft.errors import Busy
 from shardkv.raft.replica import Replica
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.contention.fence_holds import FenceHolds
-from shardkv.server.contention.lock_queues import LockQueues
+from shardkv.server.contention.lock_queues import LockQueues, asks_for_turns
 from shardkv.server.contention.reservations import Waiters, as_votes
 from shardkv.server.contention.turns import Turns
 from shardkv.server.expiry.throttle import ExpiryMeter
@@ -37,7 +37,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.causality import HAS_TIME, unpack_seen_time, with_log_time
-from shardkv.wire.kv.frames import FrameHeader, Limits, MalformedFrame
+from shardkv.wire.kv.frames import FrameHeader, Limits, MalformedFrame, Status
 from shardkv.wire.kv.transactions import PREPARES, only_queries_status
 
 # The reasons that keep a frame from entering the log unchanged. They are bits of a plain integer, because
@@ -115,11 +115,23 @@ class WritePath(Service):
         if self.submit(frame, partial(resolve_future, batched)):
             return await batched
         header = frames.check_frame(frame, frames.WRITE, self._limits)
+        if header.version >= frames.TTL_VERSION and asks_for_turns(frame):
+            return await self._write_with_turns(frame, header)
         if header.config_num < HAS_TIME:
             return await self._write_alone(frame, header)
         self._time.observe(unpack_seen_time(header.config_num, self._time.now_ms()))
         reply = await self._write_alone(frame, header)
         return with_log_time(reply, self._machine.wall_ms)
+
+    async def _write_with_turns(self, frame: bytes, header: FrameHeader) -> bytes:
+        """Write a frame with holds that have skipped the queues of their locks."""
+        with self._lock_queues.implicit_turns(frame) as (unflagged, contended):
+            if not contended:
+                return await self.write(unflagged)
+            held = dict.fromkeys(contended, Status.CONTENDED)
+            admission = Admission(unflagged, header, self._limits, has_space=True, held=held)
+            reply = None if admission.frame is None else await self.write(admission.frame)
+            return admission.reply(self._machine.clock_ms, reply, partial(not_served, self._machine))
 
     async def _write_alone(self, frame: bytes, header: FrameHeader) -> bytes:
         """Write a well-formed frame that has not joined a batch."""
@@ -236,7 +248,9 @@ class WritePath(Service):
         held = holds.held_writes(frame) if holds.standing or holds.rejected else None
         if not held or not self._replica.is_leader:
             return await self._append(frame, header)
-        admission = Admission(frame, header, self._limits, has_space=True, held=held)
+        admission = Admission(
+            frame, header, self._limits, has_space=True, held=dict.fromkeys(held, Status.LOCKED)
+        )
         reply = None if admission.frame is None else await self._append(admission.frame, header)
         return admission.reply(self._machine.clock_ms, reply, partial(not_served, self._machine))
 

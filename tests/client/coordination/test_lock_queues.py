@@ -211,6 +211,7 @@ async def test_a_request_that_its_leave_has_overtaken_takes_no_turn(world: World
 async def test_a_free_lock_needs_one_request_and_no_read_barrier(world: World) -> None:
     clerk, group = world.clerk(), (await world.leader(1)).group
     await take(clerk)
+    clerk._core.keep_alive._contended.add(b"a")  # Otherwise it skips the queue (`test_free_locks.py`).
     with (
         mock.patch.object(group.lock_queues, "serve", wraps=group.lock_queues.serve) as serve,
         mock.patch.object(group.replica, "read_barrier", wraps=group.replica.read_barrier) as barrier,
