@@ -253,6 +253,7 @@ class Driver(ClerkBase):
         direct: DirectPath[BlockingStream],
         attempt: Attempt[BlockingStream],
         waiter: ThreadWaiter | None = None,
+        before_wait: Callable[[], None] | None = None,
     ) -> tuple[int, bytes]:
         """Make a lone caller's attempt on the direct path. Without a result there, the core takes over."""
         try:
@@ -269,6 +270,8 @@ class Driver(ClerkBase):
                 raise ForkedClerk("this call began before a fork, and the parent process completes it")
             waiter = waiter or ThreadWaiter(self._relay)
             direct.transfer_to_core(attempt, reply, waiter)
+            if before_wait is not None:
+                before_wait()
             return waiter.wait()
         except BaseException as error:
             if direct is self._direct and (waiter is None or error is not waiter.error):
@@ -313,6 +316,12 @@ class Driver(ClerkBase):
                     results += part
                     requests, timeout = requests[len(part) :], self._remaining(deadline)
                     waiters.clear()
+            elif traffic_class == WRITE_TRAFFIC and return_errors:
+                deadline = self._deadline(timeout)
+                while requests and (outcomes := self._write_directly(requests, deadline, waiters)):
+                    results += outcomes
+                    requests, timeout = requests[len(outcomes) :], self._remaining(deadline)
+                    waiters.clear()
             self._enqueue_many(requests, traffic_class, timeout, return_errors, waiters)
             return results + _results_of(waiters, return_errors)
         except BaseException:
@@ -340,6 +349,38 @@ class Driver(ClerkBase):
         self._enqueue_many(missing, READ_TRAFFIC, self._remaining(deadline), False, waiters)
         late_results = iter(_results_of(waiters, False))
         return [result or next(late_results) for result in results]
+
+    def _write_directly(
+        self, writes: list[Request], deadline: float, waiters: list[ThreadWaiter | ShardKVError]
+    ) -> Sequence[Result | Exception]:
+        """Return the outcomes of the first writes, or none if they cannot take the direct path."""
+        try:
+            self._check_caller()
+        except ClerkClosed:
+            return []  # The general path gives each write this error.
+        direct = self._direct
+        attempt = None if direct is None else direct.prepare_writes(writes, self._remaining(deadline))
+        if direct is None or attempt is None:
+            return []
+        batch, waiter = attempt.batch, ThreadWaiter(self._relay)
+        length = 1 if batch is None else len(batch.writes)
+
+        def submit_others() -> None:
+            """The attempt may take long, as at a locked key, and must not hold up the writes to other keys."""
+            self._enqueue_many(writes[length:], WRITE_TRAFFIC, self._remaining(deadline), True, waiters)
+
+        outcome: Result | Exception
+        try:
+            outcome = self._attempt(direct, attempt, waiter, submit_others)
+        except ShardKVError as error:
+            if error is not waiter.error:
+                raise
+            outcome = error
+        if attempt.result is not None:
+            return attempt.direct_results()
+        # A batch has no outcomes of its own if the clerk was closed before the core saw it.
+        known = {} if batch is None else batch.outcomes
+        return [known.get(at, outcome) for at in range(length)] + _results_of(waiters, True)
 
     def _enqueue_many(
         self,

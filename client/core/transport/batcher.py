@@ -404,10 +404,9 @@ class Batcher:
         return self._replicas.steady_leader()
 
     def on_direct_reply(
-        self, operation: Operation, address: str, rtt: float, size: int, reply: bytes | Unreachable
+        self, operations: tuple[Operation, ...], address: str, rtt: float, size: int, reply: bytes | Unreachable
     ) -> None:
         """Handle the reply to a frame of `size` bytes that a caller has sent itself, like any other reply."""
-        operations = (operation,)
         addresses = self._clerk.router.addresses(self._gid)
         now = self._clock()
         self._replicas.plan(len(addresses), now)

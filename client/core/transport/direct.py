@@ -9,6 +9,9 @@ timeouts and errors have one implementation. The route is then revoked until the
 Several reads at one group share the frame of the first, and only that one is the attempt (`prepare_reads`).
 Reads have no effect, so the driver simply submits those that get no result to the core.
 
+The writes of a batch at one group share a frame too (`prepare_writes`). They become operations only if the core
+has to see them, and it then continues all of them as it would continue one.
+
 Batching: the path is used only while the clerk has no other call, and had none during the last few. So the
 calls of many threads still share frames.
 
@@ -31,14 +34,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Container, Sequence, Sized
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, islice
+from math import ceil
 from typing import Protocol
 
 from shardkv.client.core.deadlines import DeadlineSweeper
 from shardkv.client.core.operations import (
+    DETACHED,
     NO_SHARD,
     READ_TRAFFIC,
     TRAFFIC_CLASSES,
@@ -53,6 +59,7 @@ from shardkv.client.core.orphans import Orphans, RangeDelete
 from shardkv.client.core.requests import Request
 from shardkv.client.core.transport.batcher import Batcher
 from shardkv.client.core.transport.dispatcher import Dispatcher
+from shardkv.client.core.transport.lanes import bulk_maker, is_large_call
 from shardkv.client.core.transport.options import BatcherOptions, DirectOptions
 from shardkv.client.core.transport.sections import check_reply_shape
 from shardkv.client.errors import ClerkClosed, OutcomeUnknown
@@ -72,7 +79,9 @@ _VERSIONS = {
     kind: frames.version_for(bytes([kind]))
     for kind in (*frames.kinds_with(frames.Trait.SINGLE_KEY), frames.SCAN_OP, frames.RANGE)
 }
-_MAX_READS = BatcherOptions().max_frame_operations
+# The writes that may take this path in a batch. Those with TTLs need the batcher's lanes and frame versions.
+_BATCHED_KINDS = frozenset((frames.PUT, frames.APPEND, frames.DELETE, frames.CAS_OP, frames.INCR))
+_MAX_OPERATIONS = BatcherOptions().max_frame_operations
 _MAX_REPORTED_TIMEOUT = BatcherOptions().max_reported_timeout_seconds
 
 Result = tuple[int, bytes]  # The status and the value of an operation.
@@ -104,6 +113,48 @@ class Route[S: DirectStream]:
     max_seen_ms: int
 
 
+class Batch:
+    """The writes in the frame of one attempt, and their outcomes if the core continues them."""
+
+    def __init__(self, writes: Sequence[Request], numbers: Sequence[int]) -> None:
+        self.writes, self.numbers = writes, numbers
+        self.sections: list[tuple[ShardId, bytes, list[int]]] = []  # The shard, session id and positions.
+        self.outcomes: dict[int, Result | Exception] = {}  # By position.
+
+    def make_operations(self, deadline: float, waiter: Waiter) -> list[Operation]:
+        """`waiter` gets an empty result once all of them have their outcomes."""
+        make = bulk_maker(self.writes, None) if is_large_call(self.writes) else Operation
+        return [make(*write, deadline, _WriteWaiter(self, at, waiter)) for at, write in enumerate(self.writes)]
+
+    def pin(self, operations: Sequence[Operation], acked_below: int) -> None:
+        """Give the operations the shards, sessions and numbers that they have in the frame."""
+        for shard, session_id, positions in self.sections:
+            session = PinnedSession(session_id, acked_below)
+            for at in positions:
+                operations[at].shard, operations[at].session = shard, session
+                operations[at].seq = self.numbers[at]
+
+
+@dataclass(slots=True, eq=False)
+class _WriteWaiter:
+    """The waiter of one write of a batch."""
+
+    batch: Batch
+    position: int
+    batch_waiter: Waiter
+
+    def done(self) -> bool:
+        return self.batch_waiter.done()
+
+    def set_result(self, result: Result | Exception, /) -> None:
+        self.batch.outcomes[self.position] = result
+        if len(self.batch.outcomes) == len(self.batch.writes):
+            self.batch_waiter.set_result((frames.Status.OK, b""))
+
+    def set_exception(self, exception: Exception, /) -> None:
+        self.set_result(exception)
+
+
 class Attempt[S: DirectStream]:
     """One call on the direct path. Once the core continues it, it is also the waiter of the operation."""
 
@@ -112,11 +163,12 @@ class Attempt[S: DirectStream]:
     issued_ms = 0
     write: Operation | None = None  # The operation of a write with several keys, which the core continues.
     result: Result | None = None
-    # For several reads: the positions in the call of each section's reads, and the results so far.
+    batch: Batch | None = None
+    # For several operations: the positions in the call of each section's, and the results after the first.
     sections: Sequence[list[int]] = ()
     results: list[Result | None]
     # The core's thread sets these.
-    operation: Operation | None = None
+    operations: Sequence[Operation] = ()  # Only a batch has several.
     timer: asyncio.TimerHandle | None = None
     waiter: Waiter | None = None
     outcome: Result | Exception | None = None
@@ -136,6 +188,10 @@ class Attempt[S: DirectStream]:
         self.request, self.traffic_class, self.place, self.route = request, traffic_class, place, route
         self.number, self.began, self.deadline = number, began, deadline
         self.thread = threading.get_ident()  # Under gevent, this identifies the greenlet.
+
+    def direct_results(self) -> list[Result]:
+        """Return the result of each of `operations`, once `finish` has returned the first."""
+        return list(filter(None, [self.result] if self.batch is None else [self.result, *self.results[1:]]))
 
     def done(self) -> bool:
         return self.is_cancelled or (self.waiter is not None and self.waiter.done())
@@ -282,41 +338,90 @@ class DirectPath[S: DirectStream]:
         attempt = self.prepare(*requests[0], READ_TRAFFIC, timeout)
         if attempt is None:
             return None
-        if len(requests) > _MAX_READS:
+        if len(requests) > _MAX_OPERATIONS:
             if attempt.route is not None and attempt.route.rtt_seconds > self.options.max_serial_rtt_seconds:
                 return None
-            requests = requests[:_MAX_READS]
+            requests = requests[:_MAX_OPERATIONS]
         attempt.results = [None] * len(requests)
         if len(requests) == 1:
             return attempt
         kinds, keys, _ = zip(*requests, strict=True)
         if kinds.count(kinds[0]) < len(kinds):
             return None
+        by_shard = self._group_by_shard(keys, attempt.place)
+        if by_shard is None:
+            return None
+        reader_id = frames.NO_SESSION if attempt.route is None else attempt.route.reader_id
+        sections = [
+            _pack_section(requests, positions, shard, reader_id) for shard, positions in by_shard.items()
+        ]
+        attempt.sections = list(by_shard.values())
+        return self._with_sections(attempt, sections, bytes(kinds[:1]))
+
+    def prepare_writes(self, requests: Sequence[Request], timeout: float) -> Attempt[S] | None:
+        """Like `prepare` for the next frame of a batch, if the whole batch is small and lies in one group.
+
+        Without a route, the attempt has only the first write, which earns one in the core.
+        """
+        attempt = self.prepare(*requests[0], WRITE_TRAFFIC, timeout)
+        if attempt is None:
+            return None
+        kinds, keys, values = zip(*requests, strict=True)
+        length = self._writes_per_frame(keys, values, attempt.route)
+        is_possible = length and _BATCHED_KINDS.issuperset(kinds)
+        by_shard = self._group_by_shard(keys, attempt.place) if is_possible else None
+        if by_shard is None:
+            return None
+        if attempt.route is None:
+            return attempt
+        # As in `prepare`, the numbers are read before the session ids (see `_on_outcome`).
+        batch = attempt.batch = Batch(requests[:length], list(islice(self._numbers, length)))
+        attempt.number, attempt.results = batch.numbers[0], [None] * length
+        sections = []
+        for shard, all_positions in by_shard.items():
+            if positions := all_positions[: bisect_left(all_positions, length)]:
+                session_id = self._session_ids.get(shard) or self._new_session_id(shard)
+                batch.sections.append((shard, session_id, positions))
+                numbers = list(map(batch.numbers.__getitem__, positions))
+                sections.append(_pack_section(requests, positions, shard, session_id, attempt.number, numbers))
+        attempt.sections = [positions for _, _, positions in batch.sections]
+        return self._with_sections(attempt, sections, bytes(kinds))
+
+    def _writes_per_frame(self, keys: Sequence[bytes], values: Sequence[bytes], route: Route[S] | None) -> int:
+        """Divide a batch evenly among successive frames. Return 0 if the core would be faster."""
+        options = self.options
+        size = sum(map(len, keys)) + sum(map(len, values)) + frames.WRITE_BYTES * len(keys)
+        frame_count = ceil(max(size / options.max_request_bytes, len(keys) / _MAX_OPERATIONS))
+        is_far = route is not None and route.rtt_seconds > options.max_serial_rtt_seconds
+        max_frames = 1 if is_far else min(1 + len(keys) // options.writes_per_further_frame, options.max_frames)
+        return ceil(len(keys) / frame_count) if frame_count <= max_frames else 0
+
+    def _group_by_shard(
+        self, keys: Sequence[bytes], first: tuple[ShardId, Gid]
+    ) -> dict[ShardId, list[int]] | None:
+        """Return the positions of each shard's keys, or None unless all are in the group of the first."""
+        if self._peek(min(keys)) == first == self._peek(max(keys)):
+            return {first[0]: list(range(len(keys)))}
         by_shard = defaultdict[ShardId, list[int]](list)
         for at, place in enumerate(map(self._peek, keys)):  # Hot path: runs per operation.
-            if place is None or place[1] != attempt.place[1]:
+            if place is None or place[1] != first[1]:
                 return None
             by_shard[place[0]].append(at)
-        reader_id = frames.NO_SESSION if attempt.route is None else attempt.route.reader_id
-        sections = []
-        for shard, positions in by_shard.items():
-            own_kinds, own_keys, own_values = zip(*map(requests.__getitem__, positions), strict=True)
-            sections.append(
-                frames.pack_section(shard, reader_id, 0, bytes(own_kinds), (), own_keys, own_values)
-            )
-        size = sum(map(len, sections))
-        if size > self.options.max_request_bytes or len(sections) > frames.MAX_SECTIONS:
+        return by_shard
+
+    def _with_sections(self, attempt: Attempt[S], sections: list[bytes], kinds: bytes) -> Attempt[S] | None:
+        """Return the attempt with these sections in its frame, or None if they do not fit into one."""
+        if sum(map(len, sections)) > self.options.max_request_bytes or len(sections) > frames.MAX_SECTIONS:
             return None
-        attempt.sections = list(by_shard.values())
         if attempt.route is not None:
             header = frames.read_header(attempt.frame)
             attempt.frame = frames.pack_frame(
-                frames.READ,
+                header.kind,
                 header.config_num,
                 header.issued_ms,
                 sections,
                 header.max_seen_ms,
-                header.version,
+                frames.version_for(kinds),
                 header.remaining_ms,
             )
         return attempt
@@ -343,7 +448,10 @@ class DirectPath[S: DirectStream]:
         return attempt.route
 
     def take_other_results(self, attempt: Attempt[S], reply: Reply) -> Reply:
-        """Store the results of the reads after the first, and return the reply to the first alone."""
+        """Store the results of the operations after the first, and return the reply to the first alone.
+
+        The reply to a batch stays whole unless it has nothing but results, because the core has to handle it.
+        """
         if type(reply) is not bytes or reply[:1] != bytes([Code.OK]):
             return reply
         try:
@@ -351,6 +459,8 @@ class DirectPath[S: DirectStream]:
             check_reply_shape(attempt.sections, replies)
         except frames.MalformedFrame as error:
             return Unreachable(str(error))
+        if attempt.batch is not None and not all(map(_has_only_results, replies)):
+            return reply
         results = attempt.results
         for positions, section in zip(attempt.sections, replies, strict=True):
             # A rejected section has no statuses. Hot path: runs per operation.
@@ -378,7 +488,7 @@ class DirectPath[S: DirectStream]:
         self.completed[attempt.place[1]] += 1
         attempt.result = result
         self.attempts.pop(attempt, None)
-        if attempt.operation is not None:  # The core counts it, and later writes may be waiting for it.
+        if attempt.operations:  # The core counts it, and later writes may be waiting for it.
             self.transfer_to_core(attempt, reply, None)
         return result
 
@@ -408,7 +518,7 @@ class DirectPath[S: DirectStream]:
         if self._is_closed:
             return
         for attempt in list(self.attempts):
-            if attempt.operation is None:
+            if not attempt.operations:
                 self._link(attempt)
 
     def take_over_cancelled(self) -> None:
@@ -419,36 +529,54 @@ class DirectPath[S: DirectStream]:
 
     def _link(self, attempt: Attempt[S]) -> None:
         remaining = attempt.deadline - self._clock()
-        operation = attempt.write or Operation(*attempt.request, 0.0, attempt)
-        operation.deadline, operation.waiter = self._loop.time() + remaining, attempt
-        attempt.operation = operation
-        if attempt.result is not None:  # The caller may have looked for the operation before it was there.
-            attempt.is_taken_over, operation.waiter = True, None
+        operations = attempt.operations = self._make_operations(attempt, self._loop.time() + remaining)
+        if attempt.result is not None:  # The caller may have looked for the operations before they were there.
+            attempt.is_taken_over = True
+            for operation in operations:
+                operation.waiter = None
             self.attempts.pop(attempt, None)
             return
-        attempt.on_outcome, operation.shard = self._on_outcome, attempt.place[0]
+        if attempt.batch is None:
+            attempt.on_outcome = self._on_outcome
         if attempt.route is not None:
-            operation.sent, operation.issued_ms = True, attempt.issued_ms
-            if attempt.session_id:
-                # If `start` has refused this attempt, another thread may still have to retry a lower number.
-                acked_below = min(attempt.number, self._last_started)
-                operation.session = PinnedSession(attempt.session_id, acked_below)
-                operation.seq = attempt.number
-                self._dispatcher.clocks.observe(attempt.place[1], attempt.issued_ms)
-        self._operations.add(operation, attempt.traffic_class)
-        if isinstance(operation, TransactionOperation):
-            operation.link(self._operations.last_writes)
-        elif isinstance(operation, RangeDelete):
-            self._orphans.add_wide_write(operation, [operation.span])
+            self._mark_sent(attempt)
+        for operation in operations:
+            self._operations.add(operation, attempt.traffic_class)
+            if isinstance(operation, TransactionOperation):
+                operation.link(self._operations.last_writes)
+            elif isinstance(operation, RangeDelete):
+                self._orphans.add_wide_write(operation, [operation.span])
         self._deadlines.start()
         # The caller may never report back, if signals interrupt both the call and its cancellation.
         attempt.timer = self._loop.call_later(remaining, self._take_over, attempt, None, None)
 
+    @staticmethod
+    def _make_operations(attempt: Attempt[S], deadline: float) -> list[Operation]:
+        if attempt.batch is not None:
+            return attempt.batch.make_operations(deadline, attempt)
+        operation = attempt.write or Operation(*attempt.request, 0.0, attempt)
+        operation.deadline, operation.waiter, operation.shard = deadline, attempt, attempt.place[0]
+        return [operation]
+
+    def _mark_sent(self, attempt: Attempt[S]) -> None:
+        """Give the operations what a batcher would have given them when it sent the attempt's frame."""
+        for operation in attempt.operations:
+            operation.sent, operation.issued_ms = True, attempt.issued_ms
+        if not attempt.session_id:
+            return
+        # If `start` has refused this attempt, another thread may still have to retry a lower number.
+        acked_below = min(attempt.number, self._last_started)
+        if attempt.batch is None:
+            (write,) = attempt.operations
+            write.session, write.seq = PinnedSession(attempt.session_id, acked_below), attempt.number
+        else:
+            attempt.batch.pin(attempt.operations, acked_below)
+        self._dispatcher.clocks.observe(attempt.place[1], attempt.issued_ms)
+
     def _take_over(self, attempt: Attempt[S], reply: Reply, waiter: Waiter | None) -> None:
         """Continue an attempt in the core. Only the first call for an attempt does more than add its waiter."""
         self.link()
-        operation = attempt.operation
-        if operation is None:  # It was never started, has its result, or was started after `close`.
+        if not attempt.operations:  # It was never started, has its result, or was started after `close`.
             attempt.outcome = ClerkClosed("the clerk is closed")
         elif not attempt.is_taken_over:
             attempt.is_taken_over = True
@@ -456,8 +584,8 @@ class DirectPath[S: DirectStream]:
             if attempt.route is not None and attempt.result is None and reply is not NOT_SENT:
                 reply = self._revoke_route(attempt, attempt.route, reply)
             self.attempts.pop(attempt, None)
-            if operation.waiter is not None:
-                self._continue(attempt, operation, reply)
+            if any(operation.waiter is not None for operation in attempt.operations):
+                self._continue(attempt, reply)
         if waiter is not None:
             attempt.waiter = waiter
             attempt.deliver()
@@ -476,31 +604,34 @@ class DirectPath[S: DirectStream]:
             self._close_stream(route.address)
         return reply
 
-    def _continue(self, attempt: Attempt[S], operation: Operation, reply: Reply) -> None:
-        route, now = attempt.route, self._clock()
+    def _continue(self, attempt: Attempt[S], reply: Reply) -> None:
+        operations, route, now = attempt.operations, attempt.route, self._clock()
         if attempt.result is not None:
             attempt.on_outcome = None
-            self._operations.complete([operation], bytes([attempt.result[0]]), [attempt.result[1]])
+            for operation, (status, value) in zip(operations, attempt.direct_results(), strict=True):
+                self._operations.complete([operation], bytes([status]), [value])
             return
-        if route is None or (isinstance(reply, Unreachable) and not reply.was_sent):
-            operation.sent, operation.session, operation.issued_ms = False, None, 0
-        elif reply is None:  # The caller stopped waiting, which does not show that the replica is down.
-            operation.outcome_unknown = True
-        else:
+        is_unsent = route is None or (isinstance(reply, Unreachable) and not reply.was_sent)
+        if route is not None and reply is not None and not is_unsent:
             route.batcher.on_direct_reply(
-                operation, route.address, now - attempt.began, len(attempt.frame), reply
+                tuple(operations), route.address, now - attempt.began, len(attempt.frame), reply
             )
             return
-        if now >= attempt.deadline and operation.waiter is attempt:
-            self._deadlines.expire(operation)
-        else:
-            self._dispatcher.route_all([operation])
+        for operation in operations:
+            if is_unsent:
+                operation.sent, operation.session, operation.issued_ms = False, None, 0
+            else:  # The caller stopped waiting, which does not show that the replica is down.
+                operation.outcome_unknown = True
+        for operation in operations:
+            if now >= attempt.deadline and operation.waiter not in (None, DETACHED):
+                self._deadlines.expire(operation)
+            else:
+                self._dispatcher.route_all([operation])
 
     def _on_outcome(self, attempt: Attempt[S]) -> None:
         """Learn from an attempt that the core has continued, before its caller gets the outcome."""
-        assert attempt.operation is not None
         if not isinstance(attempt.outcome, Exception):
-            lane = self._dispatcher.lanes.select(attempt.operation, attempt.traffic_class)
+            lane = self._dispatcher.lanes.select(attempt.operations[0], attempt.traffic_class)
             self._grant_route(attempt.place[1], attempt.traffic_class, lane)
         elif isinstance(attempt.outcome, OutcomeUnknown) and attempt.outcome.claim is not None:
             # The order matters, because callers read their number first, then the cache, and then the id.
@@ -572,11 +703,28 @@ class DirectPath[S: DirectStream]:
         """Wake the callers, and leave their attempts to the core, which ends them with its other operations."""
         self._is_closed = True
         for attempt in list(self.attempts):
-            if attempt.operation is None:
+            if not attempt.operations:
                 self._link(attempt)
         await cancel_and_wait(*self._dials.values())
         for address in list(self.streams):
             self._close_stream(address)
+
+
+def _pack_section(
+    requests: Sequence[Request],
+    positions: list[int],
+    shard: ShardId,
+    session_id: bytes,
+    acked_below: int = 0,
+    numbers: Sequence[int] = (),
+) -> bytes:
+    kinds, keys, values = zip(*map(requests.__getitem__, positions), strict=True)
+    return frames.pack_section(shard, session_id, acked_below, bytes(kinds), numbers, keys, values)
+
+
+def _has_only_results(reply: frames.SectionReply) -> bool:
+    """A rejected section has no statuses, and one whose writers are being slowed has addresses."""
+    return bool(reply.statuses) and max(reply.statuses) <= LAST_RESULT and not reply.addresses
 
 
 def _exceeds_connection_quota(reply: bytes) -> bool:

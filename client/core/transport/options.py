@@ -101,9 +101,12 @@ class DirectOptions:
     lone_calls: int = 8
     # A request of this size fits into the empty send buffer of a `BlockingStream`, so sending never blocks.
     max_request_bytes: int = 64 << 10
-    # Reads that fill several frames take the path, one frame at a time, only up to this RTT. Beyond it, the
+    # A call that fills several frames takes the path, one frame at a time, only up to this RTT. Beyond it, the
     # core is faster, because it pipelines its frames.
     max_serial_rtt_seconds: float = 0.003
+    # Each further frame of a batch costs a commit, which is worth the core's work for this many writes.
+    writes_per_further_frame: int = 256
+    max_frames: int = 4  # A longer batch keeps the group busier if the core pipelines it.
     # A call with less time is left to the core, which does not send it if its time has passed.
     min_timeout_seconds: float = 0.001
     # After this long, one call goes through the core again, which keeps its choice of replica and its clocks

@@ -11,10 +11,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import count
-from types import FrameType
 from typing import Any
 from unittest import mock
 
@@ -32,7 +31,6 @@ from shardkv import (
     Tls,
 )
 from shardkv.client._sync import driver
-from shardkv.client.core.transport.direct import DirectPath
 from shardkv.client.core.transport.options import DirectOptions
 from shardkv.client.core.transport.replies import ReplyHandler
 from shardkv.process.certificates import Authority
@@ -41,6 +39,15 @@ from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.frames import pack_reply
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.security.auth import NodeName
+from tests.client.core.transport.direct_path import (
+    at_instruction,
+    go_direct,
+    interrupt,
+    is_direct,
+    path_of,
+    replica_of,
+    suspended,
+)
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -60,36 +67,6 @@ def clerk(cluster: ThrowawayCluster, monkeypatch: pytest.MonkeyPatch) -> Iterato
         opened.delete_range(None, None)
         go_direct(opened)
         yield opened
-
-
-def path_of(clerk: ShardClerk) -> DirectPath[BlockingStream]:
-    assert clerk._direct is not None
-    return clerk._direct
-
-
-def is_direct(clerk: ShardClerk, call: Callable[[], object]) -> bool:
-    """Make the call, and return whether its result came on the direct path."""
-    before = path_of(clerk).completed.total()
-    call()
-    return path_of(clerk).completed.total() > before
-
-
-def go_direct(clerk: ShardClerk) -> None:
-    until(lambda: is_direct(clerk, lambda: clerk.put("key/warm", "")), seconds=15, poll_seconds=0.0005)
-    until(lambda: is_direct(clerk, lambda: clerk.get("key/warm")), seconds=15, poll_seconds=0.0005)
-
-
-@contextmanager
-def suspended(pid: int) -> Iterator[None]:
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
-
-
-def replica_of(cluster: ThrowawayCluster) -> int:
-    return next(process.pid for process in cluster.cluster().processes if process.role == "group")
 
 
 @pytest.mark.parametrize("waits_with", ["poll", "select"])
@@ -343,31 +320,6 @@ def test_a_write_to_a_server_that_has_died_meanwhile_is_not_in_doubt() -> None:
 
 
 # ---- Signals
-
-
-def at_instruction(number: int, handler: Callable[[], object], call: Callable[[], object]) -> bool:
-    """Make the call, and run `handler` before one of its bytecode instructions. False if it has too few."""
-    instructions, has_run = count(), False
-
-    def trace(frame: FrameType, event: str, argument: object) -> Any:
-        nonlocal has_run
-        frame.f_trace_opcodes = True
-        if event == "opcode" and next(instructions) == number:
-            has_run = True
-            handler()
-        return trace
-
-    previous = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        call()
-    finally:
-        sys.settrace(previous)
-    return has_run
-
-
-def interrupt() -> None:
-    raise KeyboardInterrupt
 
 
 @pytest.mark.parametrize("signals", ["one", "a second one stops the cancellation", "the handler writes"])
