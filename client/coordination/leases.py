@@ -382,7 +382,8 @@ class LeaseKeepAlive:
             place.leave()
             raise
         finally:
-            self._record_contention(request.raw_name, is_contended=not place.was_alone)
+            if not request.slots:
+                self._record_contention(request.raw_name, is_contended=not place.was_alone)
         self.loop.call_soon(place.leave, True)  # Let the new holder run before it leaves the queue.
         return lease
 

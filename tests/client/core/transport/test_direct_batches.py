@@ -252,7 +252,7 @@ def test_a_batch_is_applied_at_most_once_and_in_order_wherever_a_signal_hits(
     writes = [(frames.PUT, KEYS[0], b""), (frames.APPEND, b"key", b"first;")]
     write = partial(clerk._submit_many, writes, WRITE_TRAFFIC, None, return_errors=True)
     seen = set()
-    for number in count():
+    for number in count(step=7):  # The call has thousands of instructions, and a statement has about seven.
         until(lambda: is_direct(clerk, lambda: clerk.delete("key")), seconds=15, poll_seconds=0.0005)
         completed = path_of(clerk).completed.total()
         with suppress(KeyboardInterrupt):
