@@ -18,6 +18,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import NamedTuple
 
@@ -32,19 +33,23 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
 from shardkv.server.throttle import MAX_DEADLINE_SHARE, SHORT_WAIT_SECONDS
-from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, parse_reply, retry_after
+from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, parse_reply, reject, retry_after
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import FIRST_BUSY, NO_SESSION, RANGE_BACK, Limits, SectionReply, Status
-from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
+from shardkv.wire.kv.frames import FIRST_BUSY, GET, NO_SESSION, RANGE_BACK, Limits, SectionReply, Status
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES, pack_single, unpack_single_result
 from shardkv.wire.kv.versions import frame_version
+from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
 from shardkv.wire.util.read_meter import report_read_bytes
+from shardkv.wire.util.tasks import resolve
 
 WRITE = "kv.write"
 STALE_READ = "kv.stale"
 # The errors for the codes with which a replica rejects a whole frame for good.
 FINAL_CODES = {Code.BAD_REQUEST: ErrorCode.INVALID, Code.DENIED: ErrorCode.DENIED}
+NO_QUORUM = "no quorum replied before the deadline"
+TIMED_OUT = reject(Code.RETRY, NO_QUORUM)  # This stands for the reply that this replica did not give in time.
 NO_ROUTE = "this replica knows no group that serves the key: check the controllers, and try again"
 OTHER_NODE_ADVICE = "If only this node cannot reach it, repeat the write with its identity at another node"
 
@@ -73,6 +78,9 @@ class WriteIdentity(NamedTuple):
     seq: int
     issued_ms: int = 0
     acked_below: int = 0
+
+
+NO_IDENTITY = WriteIdentity(NO_SESSION, 0)
 
 
 @dataclass(slots=True)
@@ -190,7 +198,42 @@ class Dispatcher:
     async def read(self, call: Call, operations: Sequence[KeyOperation], is_stale: bool = False) -> None:
         """Execute reads. Each ends with a result or an error."""
         method = STALE_READ if is_stale else READ
-        await _Execution(self, call, method, WriteIdentity(NO_SESSION, 0)).run(operations)
+        await _Execution(self, call, method, NO_IDENTITY).run(operations)
+
+    async def get(self, call: Call, get: KeyOperation) -> None:  # Hot path: runs per call.
+        """A fast path of `read` for a call that is one linearizable get. Raises CallFailed.
+
+        If this replica serves the key, the first attempt is packed as a lone clerk's, and needs no routing.
+        """
+        descriptor = self.server.machine.served_descriptor(get.key) if self.is_serving() else None
+        if descriptor is None or not self.admits_clients():
+            return await self.read(call, [get])
+        call.principal.recheck()
+        loop = asyncio.get_running_loop()
+        replied: asyncio.Future[bytes] = loop.create_future()
+        frame = _pack_get(descriptor.shard, get.key)
+        if not self.server.start_call(FOLLOWER_READ, frame, OWNER.get(), partial(resolve, replied)):
+            return await self.read(call, [get])
+        timer = loop.call_at(call.deadline, resolve, replied, TIMED_OUT)
+        try:
+            reply = await replied
+        finally:
+            timer.cancel()
+        result = unpack_single_result(reply)
+        if result is None:
+            return await _Execution(self, call, READ, NO_IDENTITY).resume(descriptor.shard, get, reply)
+        get.is_done = True
+        _, (get.status, get.result) = result
+
+    def is_serving(self) -> bool:
+        """Whether this process has a replica whose state shows which keys its group serves."""
+        if self._server is None:
+            return False
+        try:
+            self._server.replica.check_serving()
+        except RaftError:
+            return False
+        return True
 
     async def write(
         self, call: Call, operations: Sequence[KeyOperation], identity: WriteIdentity | None
@@ -232,6 +275,11 @@ class Dispatcher:
                 _, gid = location
                 gids.add(gid)
         return len(gids) > 1
+
+
+def _pack_get(shard: int, key: bytes) -> bytes:  # Hot path: runs per call.
+    """The frame that `_Execution._pack` makes for one get. It has no times, and no sequence number."""
+    return pack_single(frames.FIRST_VERSION, 0, 0, 0, 0, shard, NO_SESSION, 0, GET, key, b"")
 
 
 class _Execution:
@@ -290,6 +338,14 @@ class _Execution:
                 break
         for operation in pending:
             operation.fail(operation.error or CallFailed(ErrorCode.NOT_REACHABLE, "the deadline has passed"))
+
+    async def resume(self, shard: int, get: KeyOperation, reply: bytes) -> None:
+        """Like `run`, after this replica's reply to a first attempt has brought no result."""
+        await self._send(Target(self._server.machine.gid, is_local=True), _Frame({shard: [get]}), reply)
+        if not get.is_done and await self._back_off(0, None):
+            await self.run([get])
+        if not get.is_done:
+            get.fail(get.error or CallFailed(ErrorCode.NOT_REACHABLE, "the deadline has passed"))
 
     def _still_pending(self, operations: Sequence[KeyOperation]) -> list[KeyOperation]:
         """The operations that need another round. A write to one of the call's `blocked_keys` fails instead."""
@@ -377,14 +433,10 @@ class _Execution:
 
     def _own_group_target(self) -> Target | None:
         """The target for the keys that this replica's group serves, or None if this replica cannot tell."""
-        if not self._dispatcher.has_replica:
+        if not self._dispatcher.is_serving():
             return None
         replica = self._server.replica
         gid = self._server.machine.gid
-        try:
-            replica.check_serving()
-        except RaftError:
-            return None
         # Any replica serves reads. A write that cannot be forwarded is tried here too, and gets a redirect.
         if self._method != WRITE or replica.is_leader or not self._call.principal.can_forward:
             return Target(gid, is_local=True)
@@ -393,10 +445,10 @@ class _Execution:
 
     # ---- Sending
 
-    async def _send(self, target: Target, frame: _Frame) -> None:
-        """Make one attempt at the operations of a frame."""
+    async def _send(self, target: Target, frame: _Frame, received: bytes = b"") -> None:
+        """Make one attempt at the operations of a frame, or record the reply that one has `received`."""
         try:
-            code, body = parse_reply(await self._exchange(target, frame))
+            code, body = parse_reply(received or await self._exchange(target, frame))
             if code is Code.OK:
                 clock_ms, replies = frames.unpack_reply(body)
                 for (shard, members), reply in zip(frame.sections.items(), replies, strict=True):
@@ -432,7 +484,7 @@ class _Execution:
                 async with asyncio.timeout(remaining):
                     return await self._server.handle(method, packed)
             except TimeoutError:
-                raise Unreachable("no quorum replied before the deadline") from None
+                raise Unreachable(NO_QUORUM) from None
         if principal.can_forward:
             packed = self._pack(frame, principal.forwarded_session(session))
             reply = await self._forwarder.call(

@@ -28,6 +28,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import unpack_entry
 from shardkv.wire.kv.frames import (
     DELETE_RANGE,
+    GET,
     HOLD,
     NO_SESSION,
     RANGE,
@@ -248,7 +249,10 @@ class KVService(pb_grpc.KVServicer):
         return operation.check()
 
     async def read_one(self, context: Any, operation: KeyOperation, is_stale: bool = False) -> KeyOperation:
-        await self._dispatcher.read(_call_of(context), [operation], is_stale)
+        if operation.kind == GET and not is_stale:
+            await self._dispatcher.get(_call_of(context), operation)
+        else:
+            await self._dispatcher.read(_call_of(context), [operation], is_stale)
         return operation.check()
 
 

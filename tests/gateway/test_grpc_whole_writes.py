@@ -95,7 +95,7 @@ async def test_every_writing_call_reports_no_effect_only_if_that_is_certain(worl
                 return reject(Code.BUSY, str(rejection))
             return ok_reply(frames.pack_reply(server.now_ms(), [frames.pack_results(bytes([rejection]), None)]))
 
-        server.handle = handle
+        server.handle, server.start_call = handle, lambda *_: False
         for name, fields in WRITES.items():
             kept = set()
             for has_identity, attempts in CALLS:
