@@ -507,24 +507,28 @@ class WatchReply(_message.Message):
     def __init__(self, change: _Optional[_Union[Item, _Mapping]] = ..., reset: _Optional[_Union[WatchReply.Range, _Mapping]] = ..., token: _Optional[str] = ...) -> None: ...
 
 class HistoryRequest(_message.Message):
-    __slots__ = ("start", "end", "since_ms", "allow_gaps")
+    __slots__ = ("start", "end", "since_ms", "allow_gaps", "in_pages")
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     SINCE_MS_FIELD_NUMBER: _ClassVar[int]
     ALLOW_GAPS_FIELD_NUMBER: _ClassVar[int]
+    IN_PAGES_FIELD_NUMBER: _ClassVar[int]
     start: bytes
     end: bytes
     since_ms: int
     allow_gaps: bool
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., since_ms: _Optional[int] = ..., allow_gaps: bool = ...) -> None: ...
+    in_pages: bool
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., since_ms: _Optional[int] = ..., allow_gaps: bool = ..., in_pages: bool = ...) -> None: ...
 
 class HistoryReply(_message.Message):
-    __slots__ = ("change", "time_ms")
+    __slots__ = ("change", "time_ms", "page")
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    PAGE_FIELD_NUMBER: _ClassVar[int]
     change: Item
     time_ms: int
-    def __init__(self, change: _Optional[_Union[Item, _Mapping]] = ..., time_ms: _Optional[int] = ...) -> None: ...
+    page: _containers.RepeatedCompositeFieldContainer[HistoryReply]
+    def __init__(self, change: _Optional[_Union[Item, _Mapping]] = ..., time_ms: _Optional[int] = ..., page: _Optional[_Iterable[_Union[HistoryReply, _Mapping]]] = ...) -> None: ...
 
 class OpenSnapshotRequest(_message.Message):
     __slots__ = ("start", "end")

@@ -123,7 +123,10 @@ class ViaGrpc:
 
     def history(self, prefix: bytes, since: float) -> int:
         request = kv_pb2.HistoryRequest(start=prefix, end=end_of(prefix), since_ms=int(1000 * since))
-        return len(list(self._history(request)))
+        if hasattr(request, "in_pages"):  # Release 0.18 lacks it. Delete in 0.20.
+            request.in_pages = True
+        pages = (getattr(reply, "page", ()) or [reply] for reply in self._history(request))
+        return len([each for page in pages for each in page])
 
     def _history(self, request: Any) -> Iterator[Any]:
         return self._stub.History(request, timeout=TIMEOUT_SECONDS)

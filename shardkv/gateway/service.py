@@ -46,6 +46,8 @@ MIN_HEARTBEAT_MS = 100  # A watch sends heartbeats at most this often.
 # One `List` call ends after this many reads, or once its keys have this many bytes.
 MAX_LIST_READS = 32
 MAX_LIST_BYTES = 1 << 20
+HISTORY_PAGE_BYTES = 64 << 10  # A page of `History` has at most this size, unless it is a single change.
+CHANGE_OVERHEAD_BYTES = 48  # The most that a change takes there besides its key and its values.
 
 
 class KVService(pb_grpc.KVServicer):
@@ -136,7 +138,7 @@ class KVService(pb_grpc.KVServicer):
                 if isinstance(event, str):
                     yield pb.WatchReply(token=event)
                 elif isinstance(event, Change):
-                    yield pb.WatchReply(token=event.token, change=_item_of(event))
+                    yield _watch_reply(event)
                 else:
                     yield pb.WatchReply(token=event.token, reset={"start": event.start, "end": event.end})
         except CallFailed as error:
@@ -161,8 +163,21 @@ class KVService(pb_grpc.KVServicer):
 
     async def History(self, request: pb.HistoryRequest, context: Any) -> AsyncIterator[pb.HistoryReply]:
         since = (request.since_ms + 0.5) / 1000  # The clerk rounds down to whole milliseconds.
+        in_pages = request.in_pages
+        reply, free_bytes = pb.HistoryReply(), HISTORY_PAGE_BYTES
         async for change in self._gateway.history(request.start, request.end, since, request.allow_gaps):
-            yield pb.HistoryReply(change=_item_of(change), time_ms=round(change.time.timestamp() * 1000))
+            if not in_pages:
+                yield _set_past_change(pb.HistoryReply(), change)
+                continue
+            value_bytes = len(change.value or b"") + len(change.previous or b"")
+            size = CHANGE_OVERHEAD_BYTES + len(change.key) + value_bytes
+            if size > free_bytes and reply.page:
+                yield reply
+                reply, free_bytes = pb.HistoryReply(), HISTORY_PAGE_BYTES
+            _set_past_change(reply.page.add(), change)
+            free_bytes -= size
+        if reply.page:
+            yield reply
 
     # ---- Snapshots
 
@@ -278,15 +293,30 @@ for _name, _method in METHODS.items():
     _add_single_key_call(_name, _method)
 
 
-def _item_of(change: Change | PastChange) -> pb.Item:
-    return pb.Item(
-        key=change.key,
-        value=change.value,
-        absent=change.value is None,
-        version=change.version,
-        previous_known=change.is_previous_known,
-        previous=change.previous,
-    )
+def _watch_reply(change: Change) -> pb.WatchReply:
+    reply = pb.WatchReply(token=change.token)
+    _set_item(reply.change, change)
+    return reply
+
+
+def _set_past_change(reply: pb.HistoryReply, change: PastChange) -> pb.HistoryReply:
+    reply.time_ms = round(change.time.timestamp() * 1000)
+    _set_item(reply.change, change)
+    return reply
+
+
+def _set_item(item: pb.Item, change: Change | PastChange) -> None:
+    # Hot path: an item that is created by itself would have to be copied.
+    item.key = change.key
+    item.previous_known = change.is_previous_known
+    if change.value is None:
+        item.absent = True
+    else:
+        item.value = change.value
+    if change.version is not None:
+        item.version = change.version
+    if change.previous is not None:
+        item.previous = change.previous
 
 
 def _scan_reply(

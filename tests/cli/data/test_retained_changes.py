@@ -57,6 +57,8 @@ def test_every_interface_shows_retained_changes() -> None:
         stream.cancel()
         history = list(stub.History(pb.HistoryRequest(**RANGE, since_ms=int(since * 1000)), timeout=30))
         assert history[-2].change == item and abs(history[-2].time_ms / 1000 - since) < 60
+        in_pages = pb.HistoryRequest(**RANGE, since_ms=int(since * 1000), in_pages=True)
+        assert list(stub.History(in_pages, timeout=30)) == [pb.HistoryReply(page=history)]
         with pytest.raises(grpc.RpcError) as failed:
             list(stub.History(pb.HistoryRequest(**RANGE), timeout=30))
         assert dict(failed.value.trailing_metadata())["shardkv-error"] == "changes-lost"
