@@ -7,7 +7,7 @@ replies, and `dispatch.py` executes them here or forwards them. The methods rais
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from shardkv import kv_pb2_grpc as pb_grpc
@@ -25,7 +25,7 @@ from shardkv.gateway.transactions import run_transaction
 from shardkv.server.group import GroupServer
 from shardkv.wire.calls import Reason
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.entries import unpack_entry
+from shardkv.wire.kv.entries import unpack_value_and_version
 from shardkv.wire.kv.frames import (
     DELETE_RANGE,
     GET,
@@ -108,8 +108,14 @@ class KVService(pb_grpc.KVServicer):
         return pb.CountReply(count=count, more=not finished, next=cursor)
 
     async def Scan(self, request: pb.ScanRequest, context: Any) -> pb.ScanReply:
-        has_entries = not request.keys_only
-        flags = frames.ENTRIES if has_entries else frames.KEYS_ONLY
+        finished, cursor, keys, entries = await self.read_scan_page(request, context)
+        return _scan_reply(keys, entries, request.keys_only, more=not finished, following=cursor)
+
+    async def read_scan_page(
+        self, request: pb.ScanRequest, context: Any
+    ) -> tuple[bool, bytes, list[bytes], list[bytes]]:
+        """The page for `Scan`, as `frames.unpack_columns` returns it. Its values are packed entries."""
+        flags = frames.KEYS_ONLY if request.keys_only else frames.ENTRIES
         # The operation's key is the bound at which the scan begins, and its argument has the other bound.
         if request.reverse:
             argument = frames.pack_range(request.start, request.limit, flags)
@@ -118,8 +124,7 @@ class KVService(pb_grpc.KVServicer):
             argument = frames.pack_range(request.end, request.limit, flags)
             operation = KeyOperation(RANGE, request.start, argument)
         done = await self.read_one(context, operation)
-        finished, cursor, pairs = frames.unpack_page(done.result)
-        return _scan_reply(pairs, has_entries, more=not finished, following=cursor)
+        return frames.unpack_columns(done.result)
 
     async def List(self, request: pb.ListRequest, context: Any) -> pb.ListReply:
         async def read_page(pages: ListPager) -> bytes:
@@ -219,9 +224,9 @@ class KVService(pb_grpc.KVServicer):
     async def SnapshotScan(self, request: pb.SnapshotScanRequest, context: Any) -> pb.ScanReply:
         flags = frames.KEYS_ONLY if request.keys_only else frames.ENTRIES
         page, next_group = await self._snapshot_page(request, context, request.reverse, request.limit, flags)
-        finished, cursor, pairs = frames.unpack_page(page)
+        finished, cursor, keys, entries = frames.unpack_columns(page)
         following = next_group if finished else cursor
-        return _scan_reply(pairs, not request.keys_only, more=following is not None, following=following)
+        return _scan_reply(keys, entries, request.keys_only, more=following is not None, following=following)
 
     async def SnapshotCount(self, request: pb.SnapshotCountRequest, context: Any) -> pb.CountReply:
         tally, next_group = await self._snapshot_page(
@@ -320,16 +325,16 @@ def _set_item(item: pb.Item, change: Change | PastChange) -> None:
 
 
 def _scan_reply(
-    pairs: Iterable[tuple[bytes, bytes]], has_entries: bool, *, more: bool, following: bytes | None
+    keys: list[bytes], entries: list[bytes], keys_only: bool, *, more: bool, following: bytes | None
 ) -> pb.ScanReply:
     reply = pb.ScanReply(more=more, next=following)
     add_item = reply.items.add  # Hot path: an item that is created by itself would have to be copied.
-    for key, data in pairs:
-        if has_entries:
-            entry = unpack_entry(data)
-            add_item(key=key, value=entry.value, version=entry.version)
-        else:
-            add_item(key=key, value=data)
+    if keys_only:
+        for key in keys:
+            add_item(key=key)
+    else:
+        for key, (value, version) in zip(keys, map(unpack_value_and_version, entries), strict=True):
+            add_item(key=key, value=value, version=version)
     return reply
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing
+from json.encoder import encode_basestring_ascii
 from math import ceil
-from typing import Any
+from typing import Any, NamedTuple
 
 from aiohttp import web
 
@@ -16,6 +17,7 @@ from shardkv.http.connection import JSON, json_line, response
 from shardkv.http.errors import invalid
 from shardkv.http.exchange import Exchange
 from shardkv.http.targets import Query
+from shardkv.wire.kv.entries import unpack_value_and_version
 from shardkv.wire.kv.frames import FIRST_KEY, after_prefix, round_up_bound
 from shardkv.wire.util.key_text import json_bytes
 
@@ -24,7 +26,16 @@ JSON_LINES = "application/x-ndjson"
 # may have no event for long, so its response begins after this time.
 HEAD_DELAY_MS = 1000
 
-ElementsOf = Callable[[Any], list[object]]  # It converts the reply with a page to the elements of a JSON array.
+
+class Page(NamedTuple):
+    """One page of a listing."""
+
+    elements: list[str]  # Each is in JSON.
+    has_more: bool
+    next_start: bytes
+
+
+ReadPage = Callable[[], Awaitable[Page]]  # It reads the page at which its request now stands.
 
 
 async def serve_scan(exchange: Exchange) -> web.StreamResponse:
@@ -38,10 +49,13 @@ async def serve_scan(exchange: Exchange) -> web.StreamResponse:
     if not above or (request.end and request.end <= request.start):
         return response(200, json_line([]))
 
-    def elements_of(reply: pb.ScanReply) -> list[object]:
-        return [json_bytes(item.key) if keys_only else _entry_of(item) for item in reply.items]
+    async def read_page() -> Page:
+        handler = exchange.clerk.service.read_scan_page  # Unlike `Scan`, it builds no message for each key.
+        finished, cursor, keys, entries = await exchange.call("Scan", request, handler)
+        elements = map(_format_bytes, keys) if keys_only else map(_format_entry, keys, entries)
+        return Page(list(elements), not finished, cursor)
 
-    return await _stream_listing(exchange, "Scan", request, elements_of)
+    return await _stream_listing(exchange, request, read_page)
 
 
 async def serve_ls(exchange: Exchange) -> web.StreamResponse:
@@ -50,45 +64,60 @@ async def serve_ls(exchange: Exchange) -> web.StreamResponse:
     if not request.delimiter:
         raise invalid("the delimiter is empty: /v1/scan?keys_only lists all keys")
     request.limit = query.positive("limit")
-    return await _stream_listing(exchange, "List", request, lambda reply: [*map(json_bytes, reply.keys)])
+
+    async def read_page() -> Page:
+        reply = await exchange.call("List", request)
+        return Page(list(map(_format_bytes, reply.keys)), reply.more, reply.next)
+
+    return await _stream_listing(exchange, request, read_page)
 
 
-async def _stream_listing(
-    exchange: Exchange, method: str, request: Any, elements_of: ElementsOf
-) -> web.StreamResponse:
+async def _stream_listing(exchange: Exchange, request: Any, read_page: ReadPage) -> web.StreamResponse:
     """Send all pages of a `Scan` or a `List` as one JSON array. The request's `limit` applies to them all."""
     if exchange.method == "HEAD":
         request.limit = 1  # One key suffices to find the status that a GET would have.
-        await exchange.call(method, request)
+        await read_page()
         await exchange.begin_stream(JSON)
         return exchange.stream
-    has_elements, has_more = False, True
+    has_more = True
     while has_more:
-        page, has_more = await _read_page(exchange, method, request, elements_of)
-        if page:
-            page = (b", " if has_elements else b"[") + page
+        text, has_more = await _next_text(request, read_page, has_begun=exchange.has_stream)
+        if not has_more and not exchange.has_stream:
+            return response(200, text)  # A whole listing needs only one write.
+        if text:
             await exchange.begin_stream(JSON)
-            await exchange.stream.send(page)
-            has_elements = True
-        del page  # It would otherwise stay in memory while the next one is awaited.
-    await exchange.begin_stream(JSON)
-    await exchange.stream.send(b"]\n" if has_elements else b"[]\n")
+            await exchange.stream.send(text)
+        del text  # It would otherwise stay in memory while the next page is awaited.
     return exchange.stream
 
 
-async def _read_page(
-    exchange: Exchange, method: str, request: Any, elements_of: ElementsOf
-) -> tuple[bytes, bool]:
-    """Advance the request by one page. Returns the JSON of its elements, and whether another page follows."""
+async def _next_text(request: Any, read_page: ReadPage, has_begun: bool) -> tuple[bytes, bool]:
+    """Advance the request by one page. Returns its part of the array, and whether another page follows."""
     PRINCIPAL.get().recheck()
-    reply = await exchange.call(method, request)
-    elements = elements_of(reply)
-    has_more = reply.more
-    request.start = reply.next
+    elements, has_more, request.start = await read_page()
     if request.limit:
         request.limit -= len(elements)
         has_more = has_more and request.limit > 0
-    return json.dumps(elements).removeprefix("[").removesuffix("]").encode(), has_more
+    if has_more and not elements:
+        return b"", True
+    separator = ", " if elements else ""
+    head = separator if has_begun else "["
+    tail = "" if has_more else "]\n"
+    return f"{head}{', '.join(elements)}{tail}".encode(), has_more
+
+
+def _format_bytes(data: bytes) -> str:  # Hot path: runs per key.
+    """The JSON of `json_bytes`. `json.dumps` would take several times as long for a string."""
+    try:
+        return encode_basestring_ascii(data.decode())
+    except UnicodeDecodeError:
+        return json.dumps(json_bytes(data))
+
+
+def _format_entry(key: bytes, entry: bytes) -> str:  # Hot path: runs per key.
+    """The JSON of `_entry_of`, for a packed entry."""
+    value, version = unpack_value_and_version(entry)
+    return f'{{"key": {_format_bytes(key)}, "value": {_format_bytes(value)}, "version": {version or "null"}}}'
 
 
 async def serve_watch(exchange: Exchange) -> web.StreamResponse:

@@ -12,7 +12,7 @@ from shardkv.state import commands
 from shardkv.state.txn.lock_table import deadline_range
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.entries import NO_TTL_STAMP, WireEntry, pack_entry, unpack_entry
+from shardkv.wire.kv.entries import NO_TTL_STAMP, WireEntry, pack_entry, unpack_entry, unpack_value_and_version
 from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import EXPIRE, HOLD, PREPARE, PUT, RENEW, SETTLE, MalformedFrame, Status
 from shardkv.wire.kv.transactions import (
@@ -41,13 +41,17 @@ LOW, HIGH = b"\x01low", b"\xfehigh"  # With two shards, these keys lie in differ
 def test_entries_survive_packing_and_truncated_ones_are_rejected():
     rng = Random(1)
     for _ in range(300):
-        ttl_ms, stamp = rng.choice([None, 0, rng.getrandbits(40)]), rng.choice([None, b"", rng.randbytes(24)])
+        ttl_ms = rng.choice([None, 0, rng.getrandbits(40)])
+        stamp = rng.choice([None, b"", bytes(8), rng.randbytes(24)])
         version = rng.choice([None, 1, 2**53])
         entry = WireEntry(rng.randbytes(rng.randrange(3)), ttl_ms, rng.random() < 0.5, stamp, version)
         packed = pack_entry(entry)
         assert unpack_entry(packed) == entry
-        with pytest.raises(MalformedFrame):
-            unpack_entry(packed[: rng.randrange(len(packed) - len(entry.value))])
+        assert unpack_value_and_version(packed) == (entry.value, version)
+        truncated = packed[: rng.randrange(len(packed) - len(entry.value))]
+        for unpack in (unpack_entry, unpack_value_and_version):
+            with pytest.raises(MalformedFrame):
+                unpack(truncated)
 
 
 @in_world(shards=2, controllers=1)

@@ -170,8 +170,12 @@ def test_listings_are_those_of_the_command_line(cluster, http):
     with cluster.clerk() as clerk, clerk.batch() as batch:
         for key in (*(b"many/%04d" % number for number in range(2500)), b"many/\xff", "many/é/1", "many/é/2"):
             batch.put(key, b"\xfe" if key == b"many/\xff" else "text")
+        batch.put('many/"\\\n', "\0\x7f\U0001f600", ttl=3600)
+        for number in range(3):  # Each of these ends a page.
+            batch.put(f"pages/{number}", "v" * MIB)
     for target, command in {
         "scan?prefix=many/": "scan --prefix many/",
+        "scan?prefix=pages/": "scan --prefix pages/",
         "scan?prefix=many/&keys_only&limit=2400": "scan --prefix many/ --keys-only --limit 2400",
         "scan?prefix=many/&after=many/0001&limit=1": "scan many/0002 many/0003",
         "scan?prefix=many/&after=z": "scan --prefix nothing",

@@ -37,6 +37,9 @@ POSITION_TAG = b"\x80"  # The flags of an entry never have this bit.
 TOKEN_BYTES = VERSION_BYTES = 8
 # The header of an entry that has only a version and a value.
 PLAIN_HEADER = HEADER.pack(HAS_VERSION, 0, VERSION_BYTES)
+# The flags, the length and the version of an entry without a stamp.
+_UNSTAMPED_HEAD = struct.Struct(">B8xBQ")
+_UNSTAMPED_HEAD_BYTES = _UNSTAMPED_HEAD.size
 NO_TTL_STAMP = b""  # The stamp of every key that does not expire.
 
 
@@ -102,3 +105,13 @@ def unpack_entry(data: bytes) -> WireEntry:
     stamp = data[HEADER.size : version_at] if flags & HAS_STAMP else None
     version = int.from_bytes(data[version_at:value_at], "big") if flags & HAS_VERSION else None
     return WireEntry(data[value_at:], ttl, is_lock, stamp, version)
+
+
+def unpack_value_and_version(data: bytes) -> tuple[bytes, int | None]:  # Hot path: runs per key.
+    """A fast path of `unpack_entry` for these two fields. Raises MalformedFrame."""
+    if len(data) >= _UNSTAMPED_HEAD_BYTES:
+        flags, length, version = _UNSTAMPED_HEAD.unpack_from(data)
+        if flags & HAS_VERSION and length == VERSION_BYTES:
+            return data[_UNSTAMPED_HEAD_BYTES:], version
+    entry = unpack_entry(data)
+    return entry.value, entry.version
