@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -32,6 +32,7 @@ INTERNAL_PREFIX = b"\0shardkv "  # The keys of a database that begin with this b
 CURSOR_PREFIX = INTERNAL_PREFIX + b"cursor "
 MAX_KEYS_REPLY_BYTES = 32 << 20  # The limit on the keys in one reply.
 KEY_OVERHEAD_BYTES = 32  # The approximate memory that a key of a reply takes beside its bytes.
+BUDGET_STEP_BYTES = 4 << 10  # Keys count toward the read budget in such steps, because each call costs time.
 CURSOR_WRITE_SHARE = 0.5  # The share of the timeout for which a SCAN tries to write its cursor.
 # The limit on the memory of each `LocalCursors`.
 MAX_LOCAL_CURSOR_BYTES = 16 << 20
@@ -114,7 +115,7 @@ def flushdb(arguments: list[bytes], prefix: bytes) -> RangeWork:
 
 def keys(arguments: list[bytes], prefix: bytes) -> RangeWork:
     async def run(clerk: AsyncShardClerk) -> Reply:
-        return [*[key async for key in matching(clerk, prefix, arguments[0])]]
+        return [*await matching(clerk, prefix, arguments[0])]
 
     return RangeWork(run)
 
@@ -125,24 +126,27 @@ def spans_of(prefix: bytes, pattern: bytes) -> list[tuple[bytes, bytes]]:
     return list(_ranges(prefix, literal))
 
 
-async def matching(clerk: AsyncShardClerk, prefix: bytes, pattern: bytes) -> AsyncIterator[bytes]:
-    """Yield a database's keys that match a glob pattern. Raises CommandError if they exceed one reply."""
+async def matching(clerk: AsyncShardClerk, prefix: bytes, pattern: bytes) -> list[bytes]:
+    """A database's keys that match a glob pattern. Raises CommandError if they exceed one reply."""
     literal, matches = glob(pattern)
-    size = 0
+    names: list[bytes] = []
+    size = counted = 0  # The memory of the names, and how much of it the budget has counted.
     # Only the matches stay in memory, so this must not become the current budget, which counts whole reads.
     with closing(ReadBudget()) as budget:
         for start, end in _ranges(prefix, literal):
-            async for key in clerk.scan(start, end, keys_only=True):
-                name = key[len(prefix) :]
+            async for key in clerk.scan(start, end, keys_only=True):  # Hot path: runs per key.
+                name = key.removeprefix(prefix)
                 if not matches(name):
                     continue
-                name_bytes = len(name) + KEY_OVERHEAD_BYTES
-                size += name_bytes
+                names.append(name)
+                size += len(name) + KEY_OVERHEAD_BYTES
                 if size > MAX_KEYS_REPLY_BYTES:
                     raise CommandError("ERR too many keys for one reply: use SCAN")
-                budget.add(name_bytes)
-                budget.check()
-                yield name
+                if size - counted >= BUDGET_STEP_BYTES:
+                    budget.add(size - counted)
+                    budget.check()
+                    counted = size
+    return names
 
 
 def scan(arguments: list[bytes], prefix: bytes) -> RangeWork:

@@ -120,7 +120,7 @@ def _delete_matching(keys: list[bytes], arguments: list[bytes], prefix: bytes) -
     pattern = keys[0][len(prefix) :]
 
     async def run(clerk: AsyncShardClerk) -> Reply:
-        found = [prefix + name async for name in matching(clerk, prefix, pattern)]
+        found = [prefix + name for name in await matching(clerk, prefix, pattern)]
         async with clerk.batch() as batch:
             for key in found:
                 batch.delete(key)
