@@ -16,7 +16,6 @@ from shardkv.client._async.transactions import AsyncTransactions
 from shardkv.client.change_history.pager import shifted, to_absolute
 from shardkv.client.core.operations import WRITE_TRAFFIC
 from shardkv.client.core.requests import Key, check_seconds, quoted, watch_range
-from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost, TransactionTooLarge, UndoConflict
 from shardkv.client.txn.atomic import check_body
 from shardkv.client.undo.checks import NO_DETAILS_WARNING, check_complete, check_gap, late_commit_warning
@@ -211,7 +210,7 @@ class AsyncUndo(AsyncTransactions):
                 for record in vanished:
                     run.plan.catch_up(record)
             deadline = self._deadline(run.timeout) - spent  # The pages of the log had timeouts of their own.
-        decisions = {record.key: run.rules.decide(record, to_entry(entries[record.key])) for record in records}
+        decisions = {record.key: run.rules.decide(record, entries[record.key]) for record in records}
         return decisions, deadline
 
     async def _write_page(

@@ -20,10 +20,11 @@ import asyncio
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from math import isfinite
+from functools import lru_cache
+from math import inf, isfinite
 from typing import Any, Generic
 
 from shardkv.client.change_history.plan import HistoryPlanner, Plan
@@ -88,6 +89,7 @@ def shifted(when: datetime | float, seconds: float) -> datetime:
     return to_datetime(max(0, to_wall_ms(when) + round(1000 * seconds)))
 
 
+@lru_cache(maxsize=1)  # All changes of a log entry have the same time.
 def to_datetime(wall_ms: int) -> datetime:
     return datetime.fromtimestamp(wall_ms / 1000, UTC)
 
@@ -195,15 +197,22 @@ class HistoryPager:
             # The merge pauses when a log needs its next page, which may begin with the lowest version.
             if not self._logs or not all(log.changes for log in self._logs):
                 return found
-            first = min(self._logs, key=lambda log: log.changes[0].order)
+            first, *others = sorted(self._logs, key=lambda log: log.changes[0].order)
             if self._dates_transactions and (requests := self._votes.requests_for(first.gid, first.changes[0])):
                 if not found:  # A failure or a cancellation of these reads must lose no change.
                     await _gather(
                         calls, [self._read_votes(calls, *each, deadline) for each in requests.items()]
                     )
                 return found
-            if (logged := self._dated(first.gid, first.changes.popleft())) is not None:
-                found.append(self._to_change(first.gid, logged))
+            found += self._take_run(first, others[0].changes[0].version if others else inf)
+
+    def _take_run(self, log: _GroupLog, below_version: float) -> Iterator[PastChange]:  # Hot path.
+        """Take the log's next change, and those after it that need neither another log nor a vote."""
+        changes = log.changes
+        if (logged := self._dated(log.gid, changes.popleft())) is not None:
+            yield self._to_change(log.gid, logged)
+        while changes and changes[0].version < below_version and not changes[0].transaction:
+            yield self._to_change(log.gid, changes.popleft())
 
     def _dated(self, gid: Gid, logged: LoggedChange) -> LoggedChange | None:
         """The change with the time of its transaction, or None if that has committed before the period."""

@@ -26,7 +26,7 @@ from shardkv.client.change_history.survey import Survey
 from shardkv.client.snapshots.calls import GroupCalls
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.kv.history import Detail, HistoryPage, LoggedChange, LoggedTransaction, PreviousTtl
-from shardkv.wire.kv.watches import Span
+from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
 from shardkv.wire.util.text import format_time
 
 MIN_UNIX_SECONDS = 10**8  # As a Unix time this is in 1973, and as a duration it is three years.
@@ -158,16 +158,16 @@ class UndoPager(HistoryPager):
             age_ms = max(0, wall_ms - logged.wall_ms)
             ttl_ms = logged.previous_ttl - PreviousTtl.DUE  # The value had this long to live at the change.
             deadline = arrived + (ttl_ms - age_ms) / 1000
-        plain = super()._to_change(gid, logged)
-        if self._until is None or plain.time <= self._until:
-            self._newest_date = max(self._newest_date, plain.time)
+        time = to_datetime(logged.wall_ms)
+        if self._until is None or time <= self._until:
+            self._newest_date = max(self._newest_date, time)
         return TimedChange(
-            key=plain.key,
-            time=plain.time,
-            version=plain.version,
-            value=plain.value,
-            previous=plain.previous,
-            is_previous_known=plain.is_previous_known,
+            key=logged.key,
+            time=time,
+            version=logged.version,
+            value=logged.value,
+            previous=unpack_previous(logged.previous),
+            is_previous_known=logged.previous != UNKNOWN_PREVIOUS,
             wall_ms=logged.wall_ms,
             transaction=logged.transaction,
             kept_version=logged.kept_version,

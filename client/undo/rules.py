@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from shardkv.client.core.requests import with_ttl
-from shardkv.client.entries import Entry
 from shardkv.client.undo.records import KeyRecord
 from shardkv.client.undo.results import UndoOutcome
+from shardkv.wire.kv.entries import WireEntry
 from shardkv.wire.kv.frames import DELETE, PUT
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 from shardkv.wire.kv.versions import ABSENT
@@ -44,7 +44,7 @@ class UndoRules:
     has_ttl_changes: bool = True  # Whether the log has all changes of TTLs since the period began.
     is_strict: bool = False  # Whether a key that was made permanent is spared even before its earlier deadline.
 
-    def decide(self, record: KeyRecord, current: Entry | None) -> Decision:
+    def decide(self, record: KeyRecord, current: WireEntry | None) -> Decision:
         if record.was_lock or (current is not None and current.is_lock):
             return Decision(UndoOutcome.LOCK)
         version = ABSENT if current is None else current.version or ABSENT
@@ -84,7 +84,7 @@ class UndoRules:
         record: KeyRecord,
         previous: bytes | None,
         ttl: float | None,
-        current: Entry | None,
+        current: WireEntry | None,
         is_written_later: bool,
     ) -> bool:
         """Whether the key has its earlier value, and `ttl` if the earlier TTL is known."""
@@ -102,7 +102,7 @@ class UndoRules:
             max_ttl = record.max_restored_ttl
         return ttl - TTL_TOLERANCE_SECONDS <= current.ttl <= max_ttl + TTL_TOLERANCE_SECONDS
 
-    def _is_as_logged(self, record: KeyRecord, current: Entry | None) -> bool:
+    def _is_as_logged(self, record: KeyRecord, current: WireEntry | None) -> bool:
         """Whether nobody has written the key since its last logged change."""
         if current is None:
             return record.version == ABSENT

@@ -146,11 +146,8 @@ def _changes_in(row: pb.ChangeRow, request: HistoryRequest) -> list[LoggedChange
     if not row.ttl_changes and not any(inside(key, start, end) for key in row.keys):
         return []  # A listing of few keys passes over most rows.
     transaction_ids = transaction_ids_of(row) if request.detail else [0] * len(row.keys)
-    columns = row.keys, values_of(row), row.versions, row.previous, previous_ttls_of(row), transaction_ids
-    changes = [
-        LoggedChange(version, row.wall_ms, key, value, previous, previous_ttl, transaction)
-        for key, value, version, previous, previous_ttl, transaction in zip(*columns, strict=True)
-    ]
+    columns = row.keys, values_of(row), row.previous, previous_ttls_of(row), transaction_ids
+    changes = list(map(LoggedChange, row.versions, [row.wall_ms] * len(row.keys), *columns, strict=True))
     if request.detail and row.ttl_changes:
         changes += [_to_change(each, row.wall_ms) for each in row.ttl_changes]
         changes.sort(key=attrgetter("order"))

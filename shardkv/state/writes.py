@@ -75,7 +75,7 @@ from shardkv.wire.kv.frames import (
 from shardkv.wire.kv.short_ttls import has_short_ttl
 from shardkv.wire.kv.transactions import Body
 from shardkv.wire.kv.ttl import NO_EXPIRY, unpack_puts, unpack_ttl, unpack_with_ttl
-from shardkv.wire.kv.versions import ANY_VERSION, unpack_if_version
+from shardkv.wire.kv.versions import ABSENT, ANY_VERSION, unpack_if_version
 
 # The state machine commits its engine batch early once the batch's entries have charged this many bytes.
 MAX_BATCH_BYTES = 64 << 20
@@ -225,7 +225,7 @@ class FrameWriter:
     def apply_batched(
         self, section: Section, seqs: Sequence[int], session_entry: SessionEntry, descriptor: ShardDescriptor
     ) -> bytes | None:
-        """The fast path for a section of only new puts or only new transactions. Returns the packed replies.
+        """The fast path for a section of new puts, conditional writes or transactions. Returns the replies.
 
         None means that each write must be applied separately. `seqs` are the section's sequence numbers,
         sorted. The caller has checked that none of its keys is locked.
@@ -246,6 +246,8 @@ class FrameWriter:
             self._expiry.set(descriptor, list(last_ttl_ms), last_ttl_ms.values())
             session_entry.add_empty(seqs)
             return frames.pack_results(bytes(len(seqs)), None)
+        if section.kinds[0] == IF_VERSION and are_new(section, IF_VERSION, seqs, session_entry, descriptor):
+            return self._if_all_versions(descriptor, session_entry, section)
         if not self.supports(TRANSACT) or not are_new(section, TRANSACT, seqs, session_entry, descriptor):
             return None
         replies = list[bytes]()
@@ -254,6 +256,33 @@ class FrameWriter:
             replies += self._transact_batch(
                 descriptor, session_entry, batch_seqs, section.values[start : start + MAX_BATCHED_TRANSACTIONS]
             )
+        return pack_replies(replies)
+
+    def _if_all_versions(
+        self, descriptor: ShardDescriptor, session_entry: SessionEntry, section: Section
+    ) -> bytes | None:
+        """Apply conditional writes of different keys together, if none has a TTL and all will succeed."""
+        batch, keys = self._batch, section.keys
+        if self.must_stop or not self.supports(IF_VERSION) or not batch.has_versions:
+            return None
+        if len(keys) == 1 or len(set(keys)) < len(keys):
+            return None
+        values: list[bytes | None] = []
+        for key, packed in zip(keys, section.values, strict=True):
+            try:
+                expected, kind, argument = unpack_if_version(packed)
+            except MalformedFrame:
+                return None
+            is_plain = kind == PUT or (kind == DELETE and expected != ABSENT)
+            if not is_plain or expected != batch.version(key, descriptor):
+                return None
+            values.append(argument if kind == PUT else None)
+        versions = range(batch.token_bound + 1, batch.token_bound + 1 + len(keys))
+        batch.write(keys, values)
+        self._expiry.clear(descriptor, keys)
+        replies = [OK_PREFIX + b"%d" % version for version in versions]
+        for seq, reply in zip(section.seqs, replies, strict=True):
+            session_entry.add(seq, reply)
         return pack_replies(replies)
 
     def _transact_batch(

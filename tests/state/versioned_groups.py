@@ -11,7 +11,7 @@ from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
-from shardkv.server.reads.pages import wire_entries
+from shardkv.server.reads.pages import wire_entry
 from shardkv.shardctrler.shard_map import Change, Group, Merge, Move, Split
 from shardkv.state import commands, layout
 from shardkv.state.codec import cursor_to_pb, items_of, put_items
@@ -83,7 +83,7 @@ class Groups:
         machine = self.machine(gid)
         if (stored := machine.engine.get(layout.data_key(key))) is None:
             return None, 0 if machine.has_versions else None
-        (entry,) = wire_entries(machine, descriptor, [(key, stored)])
+        entry = wire_entry(machine, descriptor, key, stored, None)
         return entry.value, entry.version
 
     def version(self, key: bytes) -> int:

@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from shardkv.server.reads.budget import Budget
-from shardkv.server.reads.pages import read_page, wire_entries
+from shardkv.server.reads.pages import packed_entries, read_page, wire_entry
 from shardkv.server.reads.validation import LogAfter, validate_reads
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.values import value_in, values_in
-from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, FOR_WATCH, POSITION_TAG, pack_entry
+from shardkv.wire.kv.entries import FOR_BOTH, FOR_READ, FOR_TRANSACTION, FOR_WATCH, POSITION_TAG, pack_entry
 from shardkv.wire.kv.frames import (
     COMPARE,
     GET,
@@ -98,14 +98,14 @@ class ReadOperations:
         count = len(section.keys)
         lock_table = None if read.is_stale else self._machine.participants.lock_table(descriptor.shard)
         can_multi_get = (
-            section.kinds.count(GET) == count
+            (section.kinds.count(GET) == count or self._reads_only_entries(section))
             and descriptor.contains_all(section.keys)
             and (lock_table is None or lock_table.allows_read(section.keys))
         )
         while len(statuses) < count and not budget.slice_is_spent and not budget.is_spent:
             at = len(statuses)
             if can_multi_get:
-                self._multi_get(read, section.keys[at : at + read.multi_get_keys])
+                self._multi_get(read, descriptor, section.keys[at : at + read.multi_get_keys])
                 continue
             kind, key, argument = section.kinds[at], section.keys[at], section.values[at]
             handler = HANDLERS.get(kind)
@@ -121,11 +121,20 @@ class ReadOperations:
                 status, value, other_read_bytes = handler.execute(self, unlocked, kind, key, argument, budget)
                 _add_result(read, status, value, other_read_bytes)
 
-    def _multi_get(self, read: FrameRead, keys: list[bytes]) -> None:  # Hot path: runs per multi-get.
-        """Execute several gets with one call of the engine."""
+    def _reads_only_entries(self, section: Section) -> bool:
+        """Whether a section reads the entries of several keys, and nothing else."""
+        count = len(section.keys)
+        is_uniform = section.kinds.count(TTL) == section.values.count(FOR_READ) == count
+        return is_uniform and count > 1 and self._machine.has_versions
+
+    def _multi_get(self, read: FrameRead, descriptor: ShardDescriptor, keys: list[bytes]) -> None:  # Hot path.
+        """Execute several gets, or several reads of entries, with one call of the engine."""
         machine = self._machine
         stored = machine.engine.multi_get([b"d" + key for key in keys])  # This inlines `layout.data_key`.
-        found = values_in(stored, machine.has_versions)
+        if read.unread[0].kinds[0] == GET:
+            found = values_in(stored, machine.has_versions)
+        else:
+            found = self._entries_in(descriptor, keys, stored)
         nonempty = list(filter(None, found))
         size = sum(map(len, nonempty))
 
@@ -147,6 +156,16 @@ class ReadOperations:
             read.statuses += bytes([_NOT_FOUND if value is None else _OK for value in found])
             read.values += [value or b"" for value in found]
         read.budget.spend(size, len(found))
+
+    def _entries_in(
+        self, descriptor: ShardDescriptor, keys: list[bytes], stored: list[bytes | None]
+    ) -> list[bytes | None]:
+        """The packed entry of each key, or None for an absent one."""
+        machine = self._machine
+        present = [key for key, value in zip(keys, stored, strict=True) if value is not None]
+        values = [value for value in stored if value is not None]
+        entries = iter(packed_entries(machine, descriptor, present, values, not machine.expiry.any_ttls))
+        return [None if value is None else next(entries) for value in stored]
 
     def _get(
         self, descriptor: ShardDescriptor, kind: int, key: bytes, argument: bytes, budget: Budget
@@ -172,10 +191,12 @@ class ReadOperations:
         if stored is None:
             return Status.NOT_FOUND, head, 0
         if argument:
-            (entry,) = wire_entries(machine, descriptor, [(key, stored)])
-            stamp = machine.expiry.deadline_version(key) if wants_stamp else None
-            version = None if argument == FOR_TRANSACTION else entry.version
-            return Status.OK, head + pack_entry(entry._replace(stamp=stamp, version=version)), 0
+            (expiry_entry,) = machine.expiry.entries([key]) if machine.expiry.any_ttls else [None]
+            entry = wire_entry(machine, descriptor, key, stored, expiry_entry)
+            if wants_stamp:
+                version = None if argument == FOR_TRANSACTION else entry.version
+                entry = entry._replace(stamp=machine.expiry.deadline_version(key), version=version)
+            return _OK, head + pack_entry(entry), 0
         remaining_ms = machine.expiry.ttl_ms(key)
         packed_ttl = b"" if remaining_ms is None else pack_ttl(remaining_ms)
         return Status.OK, packed_ttl, 0

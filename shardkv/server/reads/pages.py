@@ -102,20 +102,10 @@ def read_page(
     return page, scanned
 
 
-def wire_entries(
-    machine: PageSource, descriptor: ShardDescriptor, pairs: Sequence[tuple[bytes, bytes]]
-) -> list[WireEntry]:
-    """The entry of each key, given its stored value."""
-    expiry_entries = machine.expiry.entries([key for key, _ in pairs])
-    return [
-        _wire_entry(machine, descriptor, key, stored, expiry_entry)
-        for (key, stored), expiry_entry in zip(pairs, expiry_entries, strict=True)
-    ]
-
-
-def _wire_entry(
+def wire_entry(
     machine: PageSource, descriptor: ShardDescriptor, key: bytes, stored: bytes, expiry_entry: bytes | None
 ) -> WireEntry:
+    """The entry of a key, given its stored value and its expiry entry."""
     ttl_ms = None
     fencing_token = 0
     if expiry_entry is not None:
@@ -130,20 +120,31 @@ def _page_of_entries(machine: PageSource, descriptor: ShardDescriptor, page: byt
     finished, cursor, keys, values = frames.unpack_columns(page)
     if not keys:
         return page
-    first, last = sorted((keys[0], keys[-1]))
+    lacks_ttls = len(keys) >= MIN_KEYS_FOR_SEEK and _lacks_ttls(machine, *sorted((keys[0], keys[-1])))
+    entries = packed_entries(machine, descriptor, keys, values, lacks_ttls)
+    return frames.pack_columns(finished, cursor, keys, entries)
+
+
+def packed_entries(
+    machine: PageSource,
+    descriptor: ShardDescriptor,
+    keys: Sequence[bytes],
+    values: Sequence[bytes],
+    lacks_ttls: bool,
+) -> list[bytes]:
+    """The packed `wire_entry` of each key, given its stored value. With `lacks_ttls`, no TTL is looked up."""
     low = high = b""  # The stored values between these bounds have a version that no floor lifts.
-    if machine.has_versions and descriptor.floors:
-        low, high = bounds_from_version(highest_floor(descriptor.floors, first, last) + 1)
-    lacks_ttls = len(keys) >= MIN_KEYS_FOR_SEEK and _lacks_ttls(machine, first, last)
+    if keys and machine.has_versions and descriptor.floors:
+        low, high = bounds_from_version(highest_floor(descriptor.floors, min(keys), max(keys)) + 1)
     expiry_entries = [None] * len(keys) if lacks_ttls else machine.expiry.entries(keys)
     entries = []
     for key, stored, expiry_entry in zip(keys, values, expiry_entries, strict=True):  # Hot path.
         if expiry_entry is None and low <= stored < high and len(stored) >= HEADER_BYTES:
             entry = PLAIN_HEADER + stored[VERSION_AND_VALUE]  # An entry ends as the stored value does.
         else:
-            entry = pack_entry(_wire_entry(machine, descriptor, key, stored, expiry_entry))
+            entry = pack_entry(wire_entry(machine, descriptor, key, stored, expiry_entry))
         entries.append(entry)
-    return frames.pack_columns(finished, cursor, keys, entries)
+    return entries
 
 
 def _lacks_ttls(machine: PageSource, first: bytes, last: bytes) -> bool:

@@ -37,7 +37,7 @@ class Source:
 
 
 def test_an_entry_has_no_version_in_a_shard_without_floors():
-    (entry,) = pages.wire_entries(Source(has_versions=False), ShardDescriptor(1), [(b"a", b"1")])
+    entry = pages.wire_entry(Source(has_versions=False), ShardDescriptor(1), b"a", b"1", None)
     assert entry.version is None
 
 
@@ -58,6 +58,9 @@ def test_a_page_has_the_entries_of_its_keys_whatever_their_floors_and_headers(ke
         descriptor = ShardDescriptor(1, floors=tuple((start, chance.randrange(5)) for start in starts))
         keys = sorted(chance.sample(KEYS, chance.randrange(5)), reverse=chance.random() < 0.5)
         pairs = [(key, chance.choice(HEADERS) + chance.randbytes(chance.randrange(3))) for key in keys]
-        entries = map(pack_entry, pages.wire_entries(source, descriptor, pairs))
+        entries = [
+            pack_entry(pages.wire_entry(source, descriptor, *pair, EXPIRY_ENTRIES.get(pair[0])))
+            for pair in pairs
+        ]
         page = pages._page_of_entries(source, descriptor, frames.pack_page(False, b"z", pairs))
         assert frames.unpack_page(page) == (False, b"z", list(zip(keys, entries, strict=True)))
