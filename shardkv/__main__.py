@@ -48,6 +48,8 @@ def main() -> None:
         from shardkv.wire.util.extras import EXTRAS, install_advice
 
         missing = (error.name or "").split(".")[0]
+        if missing == "_zstd":
+            sys.exit("shardkv: this command needs a Python that was built with zstd: see docs/install.md")
         if missing not in EXTRAS:
             raise
         extra = EXTRAS[missing]

@@ -614,7 +614,7 @@ class LoggedEntry(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., kind: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class LogReply(_message.Message):
-    __slots__ = ("entries", "base_index", "applied_index", "now_ms", "incarnation", "claimed", "clock_ms", "term", "is_leader", "has_cluster_time")
+    __slots__ = ("entries", "base_index", "applied_index", "now_ms", "incarnation", "claimed", "clock_ms", "term", "is_leader", "has_cluster_time", "level")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     BASE_INDEX_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -625,6 +625,7 @@ class LogReply(_message.Message):
     TERM_FIELD_NUMBER: _ClassVar[int]
     IS_LEADER_FIELD_NUMBER: _ClassVar[int]
     HAS_CLUSTER_TIME_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[LoggedEntry]
     base_index: int
     applied_index: int
@@ -635,7 +636,8 @@ class LogReply(_message.Message):
     term: int
     is_leader: bool
     has_cluster_time: bool
-    def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ..., base_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., now_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., claimed: bool = ..., clock_ms: _Optional[int] = ..., term: _Optional[int] = ..., is_leader: bool = ..., has_cluster_time: bool = ...) -> None: ...
+    level: int
+    def __init__(self, entries: _Optional[_Iterable[_Union[LoggedEntry, _Mapping]]] = ..., base_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., now_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., claimed: bool = ..., clock_ms: _Optional[int] = ..., term: _Optional[int] = ..., is_leader: bool = ..., has_cluster_time: bool = ..., level: _Optional[int] = ...) -> None: ...
 
 class CheckRequest(_message.Message):
     __slots__ = ("id", "close")
@@ -660,7 +662,7 @@ class RangeDigest(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., pairs: _Optional[int] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class CheckReply(_message.Message):
-    __slots__ = ("id", "state", "index", "config_num", "shards", "rest", "pairs", "why", "members", "applied_index")
+    __slots__ = ("id", "state", "index", "config_num", "shards", "rest", "pairs", "why", "members", "applied_index", "digest_format")
     ID_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -671,6 +673,7 @@ class CheckReply(_message.Message):
     WHY_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FORMAT_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     state: CheckState
     index: int
@@ -681,7 +684,8 @@ class CheckReply(_message.Message):
     why: str
     members: _containers.RepeatedScalarFieldContainer[str]
     applied_index: int
-    def __init__(self, id: _Optional[bytes] = ..., state: _Optional[_Union[CheckState, str]] = ..., index: _Optional[int] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[RangeDigest, _Mapping]]] = ..., rest: _Optional[_Union[RangeDigest, _Mapping]] = ..., pairs: _Optional[int] = ..., why: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ...) -> None: ...
+    digest_format: int
+    def __init__(self, id: _Optional[bytes] = ..., state: _Optional[_Union[CheckState, str]] = ..., index: _Optional[int] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[RangeDigest, _Mapping]]] = ..., rest: _Optional[_Union[RangeDigest, _Mapping]] = ..., pairs: _Optional[int] = ..., why: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ..., digest_format: _Optional[int] = ...) -> None: ...
 
 class LogChunk(_message.Message):
     __slots__ = ("entries", "readings")

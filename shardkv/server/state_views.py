@@ -19,16 +19,18 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from sys import maxsize
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import Busy, StorageError
 from shardkv.raft.replica import Replica
 from shardkv.server.log_readers import entries_after, renew_lease
-from shardkv.state.digests import Digester, ShardRange, shard_ranges_of
+from shardkv.state.digests import Digester, DigestFormat, ShardRange, shard_ranges_of
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import View, ViewGone
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.packed_pairs import PackedPairs
 from shardkv.wire.util.time_slice import TimeSlice
 
 log = logging.getLogger(__name__)
@@ -80,6 +82,9 @@ class SharedView:
         self.config_num = machine.ownership.config_num
         self.incarnation = machine.incarnation
         self.ranges: list[ShardRange] = shard_ranges_of(machine.ownership.descriptors.values())
+        # All replicas have the same level at the entry of a check, so they choose the same format.
+        has_columns = machine.level >= Feature.FAST_BACKUPS.level
+        self.digest_format = DigestFormat.COLUMNS if has_columns else DigestFormat.PAIRS
         self._references = 1
 
     def acquire(self) -> SharedView:
@@ -141,7 +146,7 @@ class Views:
             config_num=shared.config_num,
             clock_ms=shared.clock_ms,
             incarnation=shared.incarnation,
-            page=_page(shared.view, request.cursor, TimeSlice(self._machine.now_ms)),
+            page=_page(shared.view, request.cursor, TimeSlice(self._machine.now_ms), OPTIONS.page_bytes),
         )
 
     def _new(self, check: bytes) -> int:
@@ -163,11 +168,12 @@ class Views:
             self._close(number)
 
 
-def _page(view: View, cursor: bytes, time: TimeSlice) -> bytes:
+def _page(view: View, cursor: bytes, time: TimeSlice, max_bytes: int, max_pairs: int = maxsize) -> bytes:
+    """The page that begins at `cursor`. It has at least one pair, unless the view ends there."""
     pairs: list[tuple[bytes, bytes]] = []
     size = 0
     for key, value in view.scan(cursor):
-        if size >= OPTIONS.page_bytes or time.is_up():
+        if size >= max_bytes or len(pairs) >= max_pairs or time.is_up():
             return frames.pack_page(False, key, pairs)
         pairs.append((key, value))
         size += len(key) + len(value)
@@ -182,7 +188,7 @@ class _Check(_ViewHandle):
 
     def __init__(self, shared: SharedView, close: Callable[[], None]) -> None:
         super().__init__(shared, close)
-        self.digester = Digester(shared.ranges)
+        self.digester = Digester(shared.ranges, shared.digest_format)
         # The task that computes the digests. It starts with the first request.
         self.task: asyncio.Task[None] | None = None
         self.complete = False
@@ -270,6 +276,7 @@ class Checks:
             return reply
         shared = check.shared
         reply.index, reply.config_num = shared.view.applied.index, shared.config_num
+        reply.digest_format = shared.digest_format
         for shard_range in shared.ranges:
             reply.shards.add(shard=shard_range.shard, start=shard_range.start, end=shard_range.end)
         if request.close:
@@ -295,28 +302,17 @@ class Checks:
         cursor = b""
         pacer = _DigestPacer(self._machine)
         try:
-            while pairs := self._read_step(check.shared.view, cursor):
-                check.digester.add(pairs)
-                last_key, _ = pairs[-1]
-                cursor = last_key + b"\0"  # This is the smallest key after it.
+            while not check.complete:
+                time = TimeSlice(self._machine.now_ms)
+                page = _page(check.shared.view, cursor, time, OPTIONS.step_bytes, OPTIONS.step_pairs)
+                pairs = PackedPairs(page)
+                check.digester.add_packed(pairs)
                 await pacer.pause()
-            check.complete = True
+                check.complete, cursor = pairs.is_finished, pairs.cursor
         except ViewGone as error:
             check.failure = str(error)
         except (StorageError, OSError) as error:  # The engine has reported the error, and the replica stops.
             check.failure = f"the replica's state cannot be read: {error}"
-
-    def _read_step(self, view: View, cursor: bytes) -> list[tuple[bytes, bytes]]:
-        """The pairs of one step, from `cursor` on. There is at least one, unless the view ends there."""
-        pairs: list[tuple[bytes, bytes]] = []
-        size = 0
-        time = TimeSlice(self._machine.now_ms)
-        for key, value in islice(view.scan(cursor), OPTIONS.step_pairs):
-            pairs.append((key, value))
-            size += len(key) + len(value)
-            if size >= OPTIONS.step_bytes or time.is_up():
-                break
-        return pairs
 
     async def stop(self) -> None:
         tasks = [check.task for check in self._checks.values() if check.task is not None]
@@ -359,6 +355,7 @@ async def read_log(replica: Replica, request: pb.LogRequest, now_ms: int) -> pb.
         term=term,
         is_leader=is_leader,
         has_cluster_time=has_cluster_time,
+        level=replica.machine.level,
     )
     for entry in entries:
         reply.entries.add(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)

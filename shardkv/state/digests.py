@@ -1,24 +1,25 @@
 """Hashes of an engine's contents, like etcd's HashKV, for comparing replicas and backups. Pure.
 
-A digest is BLAKE2b over the pairs in key order. Each pair is prefixed with its lengths, so that different lists
-of pairs never give the same bytes. The data of each shard has its own digest, so that a comparison can name the
-shard that differs. One more digest, the *remainder*, covers everything else: session entries, shard
-descriptors, journals, the replicated clock and the membership. The applied index is not included: views leave
-that key out, and the caller compares the index first.
+A digest covers pairs in key order, with their lengths, so that different lists of pairs never give the same
+bytes. The data of each shard has its own digest, so that a comparison can name the shard that differs. One more
+digest, the *remainder*, covers everything else: session entries, shard descriptors, journals, the replicated
+clock and the membership. The applied index is not included: views leave that key out, and the caller compares
+the index first.
 """
 
 from __future__ import annotations
 
 import struct
-from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from hashlib import blake2b
-from itertools import pairwise
+from io import BytesIO
 
 from shardkv.state import layout
 from shardkv.state.ownership import ShardDescriptor, State
-from shardkv.wire.kv.packed_pairs import PackedPairs
+from shardkv.wire.kv.packed_pairs import PackedPairs, PairRun
 
 LENGTHS = struct.Struct("<II")
 DIGEST_BYTES = 16
@@ -56,60 +57,80 @@ def shard_ranges_of(descriptors: Iterable[ShardDescriptor]) -> list[ShardRange]:
     return shard_ranges
 
 
+class DigestFormat(IntEnum):
+    """How pairs are hashed. Manifests store these numbers."""
+
+    PAIRS = 0
+    COLUMNS = 1
+
+
+class _PairHash:
+    """BLAKE2b over the lengths, the key and the value of each pair in turn."""
+
+    def __init__(self) -> None:
+        self._hash = blake2b(digest_size=DIGEST_BYTES)
+
+    def update(self, run: PairRun) -> None:  # Hot path: runs per pair.
+        read = BytesIO(run.data).read
+        lengths = LENGTHS.iter_unpack(run.lengths)
+        self._hash.update(b"".join([LENGTHS.pack(key, value) + read(key + value) for key, value in lengths]))
+
+    def digest(self) -> bytes:
+        return self._hash.digest()
+
+
+class _ColumnHash:
+    """BLAKE2b over all lengths, and over all keys and values. Pages have that layout, so no pair needs work.
+
+    SHA-256 is three times as fast on processors with instructions for it, but 2.5 times as slow on the others.
+    """
+
+    def __init__(self) -> None:
+        self._lengths, self._data = blake2b(), blake2b()
+
+    def update(self, run: PairRun) -> None:
+        self._lengths.update(run.lengths)
+        self._data.update(run.data)
+
+    def digest(self) -> bytes:
+        return blake2b(self._lengths.digest() + self._data.digest(), digest_size=DIGEST_BYTES).digest()
+
+
 class Digester:
     """Computes a digest for each range and one for the remainder, from engine pairs added in key order."""
 
-    def __init__(self, shard_ranges: Sequence[ShardRange]) -> None:
+    def __init__(self, shard_ranges: Sequence[ShardRange], format: int = DigestFormat.PAIRS) -> None:
         """`shard_ranges` must be sorted and disjoint."""
         ranges = [layout.data_range(shard_range.start, shard_range.end) for shard_range in shard_ranges]
         self._lows = [low for low, _ in ranges]
         self._highs = [high for _, high in ranges]
-        self._hashes = [blake2b(digest_size=DIGEST_BYTES) for _ in range(len(shard_ranges) + 1)]
-        self._pairs = [0] * (len(shard_ranges) + 1)
-        self._at = len(shard_ranges)  # The digest that took the last pair. The last digest is the remainder.
-        self._low, self._high = b"", b""
+        new_hash = _ColumnHash if format == DigestFormat.COLUMNS else _PairHash
+        self._hashes = [new_hash() for _ in range(len(shard_ranges) + 1)]
+        self._pairs = [0] * (len(shard_ranges) + 1)  # The last digest is the remainder.
 
     @property
     def pairs(self) -> int:
         """How many pairs were added so far."""
         return sum(self._pairs)
 
-    def add(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:  # Hot path: runs per pair.
-        pack = LENGTHS.pack
-        pending: list[bytes] = []
-        for key, value in pairs:
-            if not self._low <= key < self._high:
-                self._hash(pending)
-                pending = []
-                self._select(key)
-            pending += (pack(len(key), len(value)), key, value)
-        self._hash(pending)
+    def add(self, pairs: Collection[tuple[bytes, bytes]]) -> None:
+        self.add_packed(PackedPairs.of(pairs))
 
-    def add_packed(self, pairs: PackedPairs) -> None:  # Hot path: runs per pair.
-        """Like `add`, but faster if all pairs belong to the same digest as the previous one."""
-        if not pairs or pairs.last_key >= self._high:
-            self.add(pairs)
-            return
-        # A page already has each pair's lengths in the form of `LENGTHS`, and each key next to its value.
-        page = pairs.page
-        pieces = [b""] * (2 * len(pairs))
-        pieces[::2] = struct.Struct(f"{LENGTHS.size}s" * len(pairs)).unpack(pairs.packed_lengths)
-        pieces[1::2] = [page[start:end] for start, end in pairwise(pairs.offsets)]
-        self._hashes[self._at].update(b"".join(pieces))
-        self._pairs[self._at] += len(pairs)
+    def add_packed(self, pairs: PackedPairs) -> None:
+        start = 0
+        while start < len(pairs):
+            number, high = self._digest_for(pairs.key(start))
+            end = bisect_left(range(len(pairs)), high, start + 1, key=pairs.key)
+            self._hashes[number].update(pairs.run(start, end))
+            self._pairs[number] += end - start
+            start = end
 
-    def _hash(self, pending: list[bytes]) -> None:
-        self._hashes[self._at].update(b"".join(pending))
-        self._pairs[self._at] += len(pending) // 3
-
-    def _select(self, key: bytes) -> None:
-        """Select the digest that `key` belongs to, and the bounds within which that choice stays valid."""
+    def _digest_for(self, key: bytes) -> tuple[int, bytes]:
+        """The number of the digest that `key` belongs to, and the key at which another one takes over."""
         after = bisect_right(self._lows, key)
         if after and key < self._highs[after - 1]:
-            self._at, self._low, self._high = after - 1, self._lows[after - 1], self._highs[after - 1]
-        else:
-            self._at, self._low = len(self._lows), key
-            self._high = self._lows[after] if after < len(self._lows) else ABOVE_ALL
+            return after - 1, self._highs[after - 1]
+        return len(self._lows), self._lows[after] if after < len(self._lows) else ABOVE_ALL
 
     def shard_digests(self) -> list[Digest]:
         """The digests of the shards, in the order of their ranges."""

@@ -93,7 +93,7 @@ def test_the_fields_of_a_manifest_are_validated() -> None:
     for change in wrong:
         with pytest.raises(Damaged, match="x is corrupt"):
             Manifest.decode("x", manifest_with(change))
-    with pytest.raises(Damaged, match=f"format 3, .* only formats {FORMAT} to 7"):
+    with pytest.raises(Damaged, match=f"format 3, .* only formats {FORMAT} to 8"):
         Manifest.decode("x", manifest_with(lambda body: body.update(format=3)))
 
 

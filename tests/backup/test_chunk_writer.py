@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import runpy
-import sys
 import zlib
 from collections import Counter
+from compression import zstd
 from random import Random
 from unittest import mock
 
@@ -48,11 +47,6 @@ def store(request):
     return Counting() if request.param == "plain" else EncryptedStore(Counting(), BackupKey(bytes(32)))
 
 
-@pytest.fixture(params=["zlib", "isal.isal_zlib"])
-def library(request, monkeypatch):
-    monkeypatch.setattr(stores, "fastest_zlib", pytest.importorskip(request.param))
-
-
 def name_of(store, content):
     return chunk_name(store.digest(content))
 
@@ -61,11 +55,12 @@ def manifest_of(store, id, contents):
     return Manifest(id, "c", 1, 1, groups={1: GroupBackup(1, 1, "0f" * 8, list(map(store.digest, contents)))})
 
 
-def back_up(store, id, contents=CONTENTS):
+def back_up(store, id, contents=CONTENTS, uses_zstd=True):
     """Returns the counts of written and of compressed chunks, and of the reads in each directory, unless 0."""
 
     async def run():
         writer, manifest = ChunkWriter(store), manifest_of(store, id, contents)
+        writer.uses_zstd = uses_zstd
         await writer.find_existing()
         results = await asyncio.gather(*map(writer.write, contents))
         manifest.stored_bytes = await writer.finish(manifest.digests())
@@ -81,7 +76,7 @@ def back_up(store, id, contents=CONTENTS):
 
 async def write_with_another_compressor(store, content):
     stored = zlib.compress(content, 9)
-    assert len(stored) != len(compress(content))
+    assert len(stored) not in (len(compress(content, uses_zstd)) for uses_zstd in (False, True))
     await store.put(name_of(store, content), stored)
 
 
@@ -103,10 +98,15 @@ def test_an_unchanged_backup_reads_one_manifest_and_compresses_nothing(store, ea
 
 
 @pytest.mark.costly
-def test_the_chunks_of_another_compressor_are_read_once_and_never_rewritten(store, library):
+def test_the_chunks_of_another_compressor_are_read_once_and_never_rewritten(store):
     back_up_like_release_0_9(store, "a")
     assert back_up(store, "b") == {"backups": 1, "compressed": 10, "chunks": 10}
     assert back_up(store, "c") == {"backups": 1}
+
+
+def test_a_backup_with_zstd_leaves_the_chunks_of_an_earlier_one_as_they_are(store):
+    back_up(store, "a", CONTENTS[:7], uses_zstd=False)
+    assert back_up(store, "b") == {"backups": 1, "compressed": 3, "written": 3}
 
 
 def test_the_chunks_of_an_interrupted_backup_are_reused_without_being_read(store):
@@ -152,17 +152,23 @@ def test_a_chunk_may_be_recompressed_during_a_backup_but_not_truncated_or_delete
     asyncio.run(run())
 
 
-# ---- The two libraries
+# ---- The two formats
 
 
+both_formats = pytest.mark.parametrize("uses_zstd", [False, True])
+
+
+@both_formats
 @pytest.mark.parametrize("content", [b"", text(1) * 50, Random(1).randbytes(100_000)], ids=len)
-def test_each_library_reads_and_writes_the_format_of_zlib(library, content):
-    assert zlib.decompress(compress(content)) == content
-    assert InMemory().unpack("name", None, zlib.compress(content, 1)) == content
+def test_each_format_is_read_by_its_library_and_by_a_store(uses_zstd, content):
+    stored = compress(content, uses_zstd)
+    assert (zstd if uses_zstd else zlib).decompress(stored) == content
+    assert InMemory().unpack("name", None, stored) == content
 
 
-def test_each_library_rejects_every_truncation_and_a_wrong_checksum(library):
-    stored = compress(text(1))
+@both_formats
+def test_every_truncation_and_a_wrong_checksum_are_rejected(uses_zstd):
+    stored = compress(text(1), uses_zstd)
     for length in range(len(stored)):
         with pytest.raises(Damaged, match="cut short"):
             InMemory().unpack("name", None, stored[:length])
@@ -170,14 +176,9 @@ def test_each_library_rejects_every_truncation_and_a_wrong_checksum(library):
         InMemory().unpack("name", None, stored[:-4] + bytes(4))
 
 
-def test_each_library_unpacks_exactly_up_to_the_limit(library, monkeypatch):
+@both_formats
+def test_a_chunk_is_unpacked_exactly_up_to_the_limit(uses_zstd, monkeypatch):
     monkeypatch.setattr(stores, "MAX_CONTENT_BYTES", 1000)
-    assert InMemory().unpack("name", None, compress(bytes(1000))) == bytes(1000)
+    assert InMemory().unpack("name", None, compress(bytes(1000), uses_zstd)) == bytes(1000)
     with pytest.raises(Damaged, match="more than 1,000 bytes"):
-        InMemory().unpack("name", None, compress(bytes(1001)))
-
-
-def test_isal_is_used_if_it_is_installed_and_zlib_otherwise(monkeypatch):
-    assert stores.fastest_zlib is pytest.importorskip("isal.isal_zlib")
-    monkeypatch.setitem(sys.modules, "isal", None)
-    assert runpy.run_path(stores.__file__)["fastest_zlib"] is zlib
+        InMemory().unpack("name", None, compress(bytes(1001), uses_zstd))

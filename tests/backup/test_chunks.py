@@ -29,7 +29,6 @@ from shardkv.backup.stores.open import open_store
 from shardkv.backup.stores.store import chunk_name, compress
 from shardkv.cli.backups.restore import restore
 from shardkv.wire.util.text import format_time
-from tests.backup.in_memory import InMemory
 from tests.helpers.cases import examples
 
 Pairs = list[tuple[bytes, bytes]]
@@ -133,17 +132,11 @@ def test_a_corrupt_manifest_hides_no_other_backup(tmp_path: Path) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("size", [0, 1, 100, 1 << 20])
-def test_incompressible_content_is_stored_uncompressed(size: int) -> None:
+def test_zlib_stores_incompressible_content_uncompressed(size: int) -> None:
     noise, text = random.Random(size).randbytes(size), b'{"name": "user %d"}' * (size // 19)
     for content in (noise, text, noise + text, text + noise):
-        assert zlib.decompress(compress(content)) == content
+        assert zlib.decompress(compress(content, uses_zstd=False)) == content
     if size > 1000:
-        assert compress(noise)[2] & 6 == 0, "the block is stored uncompressed"
-        assert len(compress(text)) < size / 10
-        assert len(compress(noise + text)) < size * 1.5
-
-
-@pytest.mark.parametrize("size", [0xFFFE, 0xFFFF, 0x10000, 2 * 0xFFFF])
-def test_uncompressed_blocks_of_any_size_are_read_by_both_libraries(size: int) -> None:
-    noise = random.Random(size).randbytes(size)
-    assert zlib.decompress(compress(noise)) == InMemory().unpack("chunk", None, compress(noise)) == noise
+        assert compress(noise, uses_zstd=False)[2] & 6 == 0, "the block is stored uncompressed"
+        assert len(compress(text, uses_zstd=False)) < size / 10
+        assert len(compress(noise + text, uses_zstd=False)) < size * 1.5

@@ -8,7 +8,7 @@ from unittest import mock
 
 from shardkv.backup.creation import copy_set
 from shardkv.backup.creation.create import Backup
-from shardkv.backup.manifest import FORMAT, FORMAT_WITH_TTLS, FORMAT_WITH_VERSIONS
+from shardkv.backup.manifest import FORMAT, FORMAT_WITH_TTLS, FORMAT_WITH_VERSIONS, FORMAT_WITH_ZSTD
 from shardkv.backup.source import GroupView
 from shardkv.state import commands
 from shardkv.wire.kv.packed_pairs import PackedPairs
@@ -70,7 +70,7 @@ async def test_the_format_does_not_depend_on_where_the_pages_end(world):
 
     await world.wait_for_levels()
     with mock.patch.object(GroupView, "pages", smallest_pages):
-        assert (await back_up(world)).format == FORMAT_WITH_VERSIONS
+        assert (await back_up(world)).format == FORMAT_WITH_ZSTD
 
 
 @with_one_group

@@ -181,7 +181,7 @@ def test_a_manifest_of_another_format_is_rejected_with_its_number() -> None:
     body = json.loads(data)["backup"] | {"format": 2}
     text = json.dumps(body, sort_keys=True)
     old = json.dumps({"sha256": hashlib.sha256(text.encode()).hexdigest(), "backup": body}).encode()
-    with pytest.raises(Damaged, match="x has format 2, but this version of shardkv reads only formats 4 to 7"):
+    with pytest.raises(Damaged, match="x has format 2, but this version of shardkv reads only formats 4 to 8"):
         Manifest.decode("x", old)
 
 

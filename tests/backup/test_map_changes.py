@@ -12,7 +12,7 @@ import pytest
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation import backup_point
 from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import FORMAT_WITH_PREDECESSORS, FORMAT_WITH_VERSIONS, BackupError
+from shardkv.backup.manifest import FORMAT_WITH_ZSTD, BackupError
 from shardkv.backup.retention import catalog
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler import shardctrler_pb2 as ctl
@@ -119,10 +119,7 @@ async def test_the_archive_continues_a_backup_from_the_middle_of_a_move_by_table
     manifest = await run
     assert world.leftovers() and len(manifest.groups[2].ranges) == 2
     assert manifest.key_count == len(pairs) and await run.restore() == pairs
-    assert (
-        manifest.format == FORMAT_WITH_VERSIONS
-        and "predecessors" not in json.loads(manifest.encode())["backup"]
-    )
+    assert manifest.format == FORMAT_WITH_ZSTD and "predecessors" not in json.loads(manifest.encode())["backup"]
     world.network.heal()
     await world.settle()
     pairs |= await fill(world, keys=7)
@@ -224,7 +221,7 @@ async def test_two_groups_with_one_number_need_a_format_that_older_releases_reje
     await eventually(lambda: successor.group.machine.ownership.descriptors)
     run = Run(world)
     manifest = await run
-    assert manifest.format == FORMAT_WITH_PREDECESSORS and [gid for gid, _ in manifest.all_groups()] == [
+    assert manifest.format == FORMAT_WITH_ZSTD and [gid for gid, _ in manifest.all_groups()] == [
         1,
         2,
         2,

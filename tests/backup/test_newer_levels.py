@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from shardkv.backup.creation.ownership_replay import OwnershipReplay
-from shardkv.backup.history.archive import WATERMARK_FORMAT, ArchivedGroup, Watermark
-from shardkv.backup.manifest import FORMAT_WITH_PREDECESSORS, BackupError, Damaged, Manifest
+from shardkv.backup.history.archive import WATERMARK_FORMAT_WITH_ZSTD, ArchivedGroup, Watermark
+from shardkv.backup.manifest import FORMAT_WITH_ZSTD, BackupError, Damaged, Manifest
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.state import commands, layout
 from shardkv.wire.kv.features import LEVEL
@@ -63,14 +63,16 @@ def test_backing_up_a_group_of_a_newer_level_asks_for_a_newer_command():
         OwnershipReplay(1, {layout.LEVEL: bytes([LEVEL + 1])}, SnapshotMeta(1, 1))
 
 
-@pytest.mark.parametrize(("version", "is_newer"), [(3, False), (FORMAT_WITH_PREDECESSORS + 1, True)])
+@pytest.mark.parametrize(("version", "is_newer"), [(3, False), (FORMAT_WITH_ZSTD + 1, True)])
 def test_only_a_newer_format_of_a_manifest_asks_for_a_newer_command(version, is_newer):
     with pytest.raises(Damaged, match=f"has format {version}") as raised:
         Manifest.decode("x", Manifest("id", "c", 1, 1, format=version).encode())
     assert ("newer version" in str(raised.value)) == is_newer
 
 
-@pytest.mark.parametrize(("version", "advice"), [(1, "a new URL"), (WATERMARK_FORMAT + 1, "a newer version")])
+@pytest.mark.parametrize(
+    ("version", "advice"), [(1, "a new URL"), (WATERMARK_FORMAT_WITH_ZSTD + 1, "a newer version")]
+)
 def test_only_a_newer_format_of_a_watermark_asks_for_a_newer_command(version, advice):
     with pytest.raises(Damaged, match=f"has format {version}, .*{advice}"):
         Watermark.decode("x", ArchivedGroup(1, f"{7:016x}"), b'{"format": %d}' % version)

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from shardkv.backup.manifest import Chunker
-from shardkv.state.digests import Digester, ShardRange
 from shardkv.wire.kv.frames import MalformedFrame, pack_page
 from shardkv.wire.kv.packed_pairs import PackedPairs
 
@@ -40,17 +39,6 @@ def test_chunks_end_where_those_of_earlier_backups_do(count):
 def test_no_empty_chunk_follows_one_that_ends_with_the_last_pair():
     chunker = Chunker(max_bytes=1)
     assert len([*chunker.add(PAIRS[:2]), *chunker.flush()]) == 2
-
-
-@pytest.mark.parametrize("count", [1, 2, 7, 1000])
-def test_the_digests_are_those_of_the_replicas(count):
-    shards = [ShardRange(1, b"", b"3"), ShardRange(2, b"3", b"5"), ShardRange(3, b"7", b"")]
-    decoded, packed = Digester(shards), Digester(shards)
-    decoded.add(PAIRS)
-    for page in pages_of(count):
-        packed.add_packed(page)
-    assert packed.shard_digests() == decoded.shard_digests()
-    assert packed.remainder() == decoded.remainder()
 
 
 def test_a_page_is_read_only_if_it_is_whole():

@@ -19,6 +19,7 @@ def test_a_chunk_with_another_value_is_named(tmp_path):
     digester.add(pairs)
     digest, stored = store.pack(pack_page(True, b"", pairs))
     group = SimpleNamespace(chunks=[digest], ranges=[], incarnation="1", pairs=1, bytes=3, rest_pairs=1)
+    group.digest_format = 0
     group.rest_digest = digester.remainder().value.hex()
 
     async def read(data):

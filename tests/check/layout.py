@@ -179,7 +179,6 @@ ALLOWED_IMPORTERS = {
     "grpc_reflection": ("shardkv/gateway/health.py",),
     "kombu": ("shardkv/celery/", "shardkv/kombu_plugin.py"),
     "matplotlib": ("shardkv/benchmark/plot.py", "shardkv/benchmark/comparison_plot.py"),
-    "isal": ("shardkv/backup/stores/store.py",),
     "obstore": ("shardkv/backup/",),
     "opentelemetry": ("shardkv/otel/", "bench/tracing.py"),
     "prometheus_client": (

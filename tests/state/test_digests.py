@@ -20,7 +20,7 @@ from shardkv.raft.protocol.messages import Entry
 from shardkv.server import state_views
 from shardkv.server.state_views import Checks, Views
 from shardkv.state import commands
-from shardkv.state.digests import LENGTHS, Digest, Digester, ShardRange
+from shardkv.state.digests import LENGTHS, Digest, Digester, DigestFormat, ShardRange
 from shardkv.storage.engine import Engine, ViewGone
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
@@ -34,18 +34,27 @@ def plain(pairs: list[tuple[bytes, bytes]]) -> Digest:
     return Digest(len(pairs), blake2b(text, digest_size=16).digest())
 
 
+def of_columns(pairs: list[tuple[bytes, bytes]]) -> Digest:
+    lengths = blake2b(b"".join(LENGTHS.pack(len(key), len(value)) for key, value in pairs))
+    data = blake2b(b"".join(key + value for key, value in pairs))
+    return Digest(len(pairs), blake2b(lengths.digest() + data.digest(), digest_size=16).digest())
+
+
 PARTS = [ShardRange(3, b"", b"g"), ShardRange(1, b"k", b"p"), ShardRange(2, b"p", b"")]
 PAIRS = [(b"d" + key, key * 2) for key in (b"a", b"f", b"g", b"h", b"k", b"o", b"p", b"z")]
 STATE = [(b"mclock", b"1"), (b"s1", b"x")]
 
 
+@pytest.mark.parametrize(
+    ("format", "digest"), [(DigestFormat.PAIRS, plain), (DigestFormat.COLUMNS, of_columns)]
+)
 @pytest.mark.parametrize("step", [1, 2, 3, 100])
-def test_shard_and_remainder_digests_do_not_depend_on_how_pairs_are_added(step: int) -> None:
-    pairs, digester = PAIRS + STATE, Digester(PARTS)
+def test_shard_and_remainder_digests_do_not_depend_on_how_pairs_are_added(step, format, digest) -> None:
+    pairs, digester = PAIRS + STATE, Digester(PARTS, format)
     for start in range(0, len(pairs), step):
         digester.add(pairs[start : start + step])
-    assert digester.shard_digests() == [plain(PAIRS[:2]), plain(PAIRS[4:6]), plain(PAIRS[6:])]
-    assert digester.remainder() == plain(PAIRS[2:4] + STATE)
+    assert digester.shard_digests() == [digest(PAIRS[:2]), digest(PAIRS[4:6]), digest(PAIRS[6:])]
+    assert digester.remainder() == digest(PAIRS[2:4] + STATE)
 
 
 @pytest.mark.parametrize(
@@ -57,8 +66,9 @@ def test_shard_and_remainder_digests_do_not_depend_on_how_pairs_are_added(step: 
         [(b"da", b"")],  # Fewer pairs.
     ],
 )
-def test_other_pairs_have_another_digest(other: list[tuple[bytes, bytes]]) -> None:
-    one, two = Digester([ShardRange(1, b"", b"")]), Digester([ShardRange(1, b"", b"")])
+@pytest.mark.parametrize("format", DigestFormat)
+def test_other_pairs_have_another_digest(other: list[tuple[bytes, bytes]], format) -> None:
+    one, two = (Digester([ShardRange(1, b"", b"")], format) for _ in range(2))
     one.add([(b"da", b""), (b"db", b"")])
     two.add(other)
     assert one.shard_digests() != two.shard_digests()

@@ -58,6 +58,7 @@ from shardkv.backup.stores.read_ahead import read_ahead
 from shardkv.backup.stores.store import Store
 from shardkv.raft.protocol.messages import Index, Term
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import format_time
@@ -136,6 +137,7 @@ class Archiver:
         # This has each group with a gap or a fork, by its first series.
         self.breaks: dict[ArchivedGroup, Break] = {}
         self.round_failure: Exception | None = None  # Why the last round has missed a group, if it has.
+        self._uses_zstd = False  # This is set once any group has the level, which rules out a rollback.
         self._roster = Roster(controller, dialer)
         self._watermarks = Watermarks(store)
         self._admission = Admission(self._roster, self._watermarks, store, self._check_same_cluster)
@@ -522,7 +524,7 @@ class Archiver:
             if member.name in self._handing_over:
                 await self._admission.admit_targets_of(member)
                 self._handing_over.discard(member.name)
-            watermark = Watermark(last, self._last_term[group], time_ms, clock_ms)
+            watermark = Watermark(last, self._last_term[group], time_ms, clock_ms, has_zstd=self._uses_zstd)
             async with transfers:
                 await self._watermarks.advance(member, group, watermark)
                 await self._watermarks.check_listed(group)
@@ -565,6 +567,7 @@ class Archiver:
         """
         reply = await read_log(self._dialer, addresses, after, 0.0, barrier=True)
         _check_incarnation(group, reply)
+        self._uses_zstd |= reply.level >= Feature.FAST_BACKUPS.level
         if await self._has_forked(group, reply, addresses):
             await self._start_series(group, addresses)
             return None
@@ -642,7 +645,7 @@ class Archiver:
 
     async def _put_segment(self, group: ArchivedGroup, entries: Sequence[pb.LoggedEntry]) -> None:
         content = pb.LogChunk(entries=entries).SerializeToString()
-        digest, stored = await asyncio.to_thread(self._store.pack, content)
+        digest, stored = await asyncio.to_thread(self._store.pack, content, self._uses_zstd)
         segment = Segment(self._cluster, group, entries[0].index, entries[-1].index, digest)
         await self._store.put(segment.name, stored)
 

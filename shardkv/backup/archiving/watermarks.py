@@ -78,6 +78,7 @@ class Watermarks:
                 time_ms=end.time_ms,
                 clock_ms=end.clock_ms,
                 unread_from_ms=0,
+                has_zstd=known.has_zstd or end.has_zstd,
             )
             if member.stage is Stage.OPEN:
                 watermark = replace(watermark, has_left=False, joined=max(known.joined, member.joined))

@@ -30,6 +30,7 @@ class ChunkWriter:
 
     def __init__(self, store: Store) -> None:
         self._store = store
+        self.uses_zstd = False  # The owner sets this once it knows that a group's level allows it.
         self._uploads = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
         self._sizes = dict[str, int]()  # This has the size of each chunk in the store, by name.
         self._whole = set[str]()  # The chunks with these names are whole, and so need no further test.
@@ -57,7 +58,7 @@ class ChunkWriter:
                 self._reused.add(name)
                 return digest, 0
 
-            stored = await asyncio.to_thread(compress, content)
+            stored = await asyncio.to_thread(compress, content, self.uses_zstd)
             size = len(stored) + self._store.overhead_bytes
             if exists and (self._sizes[name] == size or await self._matches_name(digest)):
                 self._whole.add(name)

@@ -34,6 +34,7 @@ from shardkv.backup.manifest import (
     FORMAT_WITH_PREDECESSORS,
     FORMAT_WITH_TTLS,
     FORMAT_WITH_VERSIONS,
+    FORMAT_WITH_ZSTD,
     MAX_CHUNK_BYTES,
     BackupError,
     Manifest,
@@ -182,6 +183,7 @@ class Backup:
         """Copy the groups until all views of a cut are stored. Returns that cut, and the map before it."""
         while True:  # The copy set limits the attempts of each group.
             config, cut = await self._wait_for_cut(copy_set)
+            self._chunks.uses_zstd |= cut.level >= Feature.FAST_BACKUPS.level
             await copy_set.keep_only(cut.last)
             copies = copy_set.copies.values()
             following = [asyncio.create_task(self._follow(copy, len(copies))) for copy in copies]
@@ -286,7 +288,9 @@ class Backup:
             if name.gid in manifest.groups:
                 manifest.predecessors.append((name.gid, manifest.groups[name.gid]))
             manifest.groups[name.gid] = part
-        if manifest.predecessors:
+        if self._chunks.uses_zstd:  # This holds too if any view has the level for digests of columns.
+            manifest.format = FORMAT_WITH_ZSTD
+        elif manifest.predecessors:
             manifest.format = FORMAT_WITH_PREDECESSORS
         elif cut.level >= Feature.VERSIONS.level:
             manifest.format = FORMAT_WITH_VERSIONS

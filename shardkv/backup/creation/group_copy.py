@@ -47,6 +47,7 @@ class GroupCopy:
         self.gid, self.tail = tail.gid, tail
         # These three are complete once the copy has ended. `part` does not describe the log.
         self.part = GroupBackup(view.index, view.term, f"{view.incarnation:016x}")
+        self.part.digest_format = view.check.digest_format
         self.has_ttls = False
         self.confirmation = Confirmation([])
         self._keeping_open = asyncio.create_task(view.keep_open())
@@ -114,7 +115,8 @@ class GroupCopy:
 
     async def _copy(self) -> Digests:
         """Copy the view into chunks. The digests cover the written chunks, not the pairs that were read."""
-        part, chunker, digester = self.part, Chunker(), Digester(self._view.check.ranges)
+        part, chunker = self.part, Chunker()
+        digester = Digester(self._view.check.ranges, part.digest_format)
         # Upload a few chunks at a time, in order, to limit memory.
         waiting: list[asyncio.Future[str]] = []
 

@@ -49,6 +49,8 @@ MAX_WATERMARK_BYTES = 4096
 # Format 1 (shardkv 0.1) has the last entry and a time. Format 2 adds the entry's term, the incarnation and the
 # group's time. Its fields `joined`, `absent_ms` and `unread_ms` are optional. Releases up to 0.10 ignore them.
 WATERMARK_FORMAT = 2
+# Format 3 says that segments may be zstd frames, which older releases would report as corruption.
+WATERMARK_FORMAT_WITH_ZSTD = 3
 # This many objects of the archive are read at a time. A segment has up to about 4 MiB.
 READ_AHEAD_OBJECTS = 8
 # The search for the start of an entry's segment goes back this many times further with each request.
@@ -189,6 +191,7 @@ class Watermark:
     # If the watermark was closed before the log was read to its end, the archive has a gap from this time until
     # `absent_from_ms`. Otherwise this is 0.
     unread_from_ms: int = 0
+    has_zstd: bool = False  # Whether the log's segments may be zstd frames.
 
     @property
     def covered_ms(self) -> int:
@@ -222,7 +225,8 @@ class Watermark:
             "time_ms": self.time_ms,
             "clock_ms": self.clock_ms,
         }
-        body = {"format": WATERMARK_FORMAT, "incarnation": group.incarnation, **fields}
+        version = WATERMARK_FORMAT_WITH_ZSTD if self.has_zstd else WATERMARK_FORMAT
+        body = {"format": version, "incarnation": group.incarnation, **fields}
         if self.has_left:
             body["left"] = True
         if self.joined:
@@ -242,12 +246,12 @@ class Watermark:
             version = body.get("format", 1)
             if version == 1 and is_v0_1:
                 return cls(check_integer(body["last"]), 0, check_integer(body["time_ms"]), 0)
-            if version != WATERMARK_FORMAT:
+            if version not in (WATERMARK_FORMAT, WATERMARK_FORMAT_WITH_ZSTD):
                 is_newer = check_integer(version) > WATERMARK_FORMAT
                 advice = NEWER_COMMAND_ADVICE if is_newer else "use a new URL for the archive"
                 raise Damaged(
-                    f"{name} has format {version}, but this version of shardkv reads only format "
-                    f"{WATERMARK_FORMAT}: {advice}"
+                    f"{name} has format {version}, but this version of shardkv reads only formats "
+                    f"{WATERMARK_FORMAT} and {WATERMARK_FORMAT_WITH_ZSTD}: {advice}"
                 )
             if body.pop("crc32") != _checksum(body):
                 raise ValueError("the watermark does not match its checksum")
@@ -273,6 +277,7 @@ class Watermark:
                 absent_from_ms=absent_from_ms,
                 absent_until_ms=absent_until_ms,
                 unread_from_ms=unread_from_ms,
+                has_zstd=version == WATERMARK_FORMAT_WITH_ZSTD,
             )
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise Damaged(f"{name} is corrupt: {error}") from None

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
-from itertools import chain
 from operator import lt
 
 from shardkv.backup.history.account_records import prune_records
@@ -37,6 +36,7 @@ from shardkv.backup.stores.encryption import check_store_key, require_unencrypte
 from shardkv.backup.stores.store import MAX_BULK_DELETE, Store, chunk_name, log_entries
 from shardkv.state.digests import Digester
 from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.packed_pairs import PackedPairs
 from shardkv.wire.util.tasks import cancel_and_wait
 
 # This many chunks are read ahead, to hide the store's latency.
@@ -341,14 +341,15 @@ class CompletenessCheck:
 
     def __init__(self, backup: str, gid: int, group_backup: GroupBackup) -> None:
         self._where, self._group_backup = f"backup {backup}: group {gid}", group_backup
-        self._digester = Digester([found.key_range for found in group_backup.ranges])
+        ranges = [found.key_range for found in group_backup.ranges]
+        self._digester = Digester(ranges, group_backup.digest_format)
         self._last: bytes | None = None
         self._bytes = 0
 
     def add(self, name: str, content: bytes) -> Pairs:
         """Decode the next chunk, and check its order. Raises Damaged."""
         try:
-            pairs = pairs_of(content)
+            pairs, packed = pairs_of(content), PackedPairs(content)
         except MalformedFrame as error:
             raise Damaged(f"{self._where}: chunk {name} is malformed: {error}") from None
         keys = [key for key, _ in pairs]
@@ -358,8 +359,8 @@ class CompletenessCheck:
             if not follows_previous_chunk or not is_ascending:
                 raise Damaged(f"{self._where}: chunk {name} is out of order or repeated")
             self._last = keys[-1]
-        self._digester.add(pairs)
-        self._bytes += sum(map(len, chain.from_iterable(pairs)))
+        self._digester.add_packed(packed)
+        self._bytes += packed.size_bytes
         return pairs
 
     def finish(self) -> None:

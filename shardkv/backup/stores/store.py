@@ -34,15 +34,14 @@ import errno
 import hashlib
 import os
 import re
-import struct
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from compression import zstd
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from types import ModuleType
 from typing import TypeVar
 
 from google.protobuf.message import DecodeError
@@ -53,13 +52,6 @@ from shardkv.raft.protocol.messages import EntryKind
 from shardkv.wire.util.file_permissions import make_directory, restrict_permissions
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, unique_suffix, write_atomically
 from shardkv.wire.util.platform import sync_file
-
-# ISA-L reads and writes zlib's format several times faster, but has no wheel for some processors.
-fastest_zlib: ModuleType
-try:
-    from isal import isal_zlib as fastest_zlib
-except ImportError:
-    fastest_zlib = zlib
 
 # The remedy for an S3 store that lacks a feature.
 STORE_ADVICE = "Use a store that supports conditional writes (If-None-Match), or a directory"
@@ -79,13 +71,15 @@ OBJECT_NAME = re.compile(
 MAX_CONTENT_BYTES = 128 << 20
 MAX_OBJECT_BYTES = 512 << 20  # This bounds any object. A manifest of this size describes several terabytes.
 MAX_BULK_DELETE = 1000  # S3 deletes at most this many objects in one request.
-ZLIB_LEVEL = 1  # In both libraries, higher levels cost more time than the saved space is worth.
-SAMPLES, SAMPLE_BYTES = 4, 8 << 10  # These samples of the content show whether it is compressible.
-# Content is compressed only if its samples shrink below this fraction of their size.
+ZSTD_OPTIONS: dict[int, int] = {
+    zstd.CompressionParameter.compression_level: 1,  # Higher levels cost more time than the space is worth.
+    zstd.CompressionParameter.checksum_flag: 1,  # Some readers do not check a chunk's name.
+}
+ZSTD_START = b"\x28\xb5"  # Every zstd frame begins with these bytes, which are no valid header of zlib.
+ZLIB_LEVEL = 1
+SAMPLES, SAMPLE_BYTES = 4, 8 << 10  # These samples of the content show whether zlib can compress it.
+# zlib compresses content only if its samples shrink below this fraction of their size.
 MAX_COMPRESSED_FRACTION = 0.9
-ZLIB_HEADER = b"\x78\x01"
-BLOCK_HEADER = struct.Struct("<?HH")  # Whether an uncompressed block is the last, its size, and that inverted.
-MAX_BLOCK_BYTES = 0xFFFF
 
 
 class StoreFull(BackupError, kind="StoreFull"):
@@ -196,16 +190,16 @@ class Store(ABC):
         """A digest that identifies the content, as 64 hexadecimal digits."""
         return hashlib.sha256(content).hexdigest()
 
-    def pack(self, content: bytes) -> tuple[str, bytes]:
+    def pack(self, content: bytes, uses_zstd: bool = False) -> tuple[str, bytes]:
         """Return the digest of the content, and the compressed bytes to store."""
-        return self.digest(content), compress(content)
+        return self.digest(content), compress(content, uses_zstd)
 
     def unpack(self, name: str, digest: str | None, stored: bytes) -> bytes:
         """Decompress a stored chunk. Raises Damaged if it does not match its name or is too large."""
-        unpacker = fastest_zlib.decompressobj()
+        unpacker = zstd.ZstdDecompressor() if stored.startswith(ZSTD_START) else zlib.decompressobj()
         try:
-            content: bytes = unpacker.decompress(stored, MAX_CONTENT_BYTES)
-        except fastest_zlib.error as error:
+            content = unpacker.decompress(stored, MAX_CONTENT_BYTES)
+        except (zlib.error, zstd.ZstdError) as error:
             raise Damaged(f"{self.url}: {name} is corrupt: {error}") from None
         if not unpacker.eof and len(content) == MAX_CONTENT_BYTES:
             raise Damaged(
@@ -227,31 +221,15 @@ def is_backup_object(name: str) -> bool:
     return OBJECT_NAME.fullmatch(name) is not None
 
 
-def compress(content: bytes) -> bytes:
-    """Compress into a zlib stream, whose exact bytes depend on the library and on the processor.
-
-    Content that hardly shrinks is stored as it is, because compression is slowest for it.
-    """
+def compress(content: bytes, uses_zstd: bool) -> bytes:
+    """Compress into a zstd frame or a zlib stream, whose exact bytes depend on the library's version."""
+    if uses_zstd:
+        return zstd.compress(content, options=ZSTD_OPTIONS)
+    # Release 0.18 reads only zlib, which is slowest for content that hardly shrinks. Delete in 0.20.
     step = max(1, len(content) // SAMPLES)
     sample = b"".join(content[at : at + SAMPLE_BYTES] for at in range(step // 2, len(content), step))
-    is_compressible = len(fastest_zlib.compress(sample, ZLIB_LEVEL)) < MAX_COMPRESSED_FRACTION * len(sample)
-    if not is_compressible:
-        return _stored_blocks(content)
-    compressed: bytes = fastest_zlib.compress(content, ZLIB_LEVEL)
-    return compressed
-
-
-def _stored_blocks(content: bytes) -> bytes:
-    """A zlib stream without compression (RFC 1950, and section 3.2.4 of RFC 1951).
-
-    ISA-L compresses even at its level 0, and zlib needs several times as long for this.
-    """
-    pieces: list[bytes | memoryview] = [ZLIB_HEADER]
-    for start in range(0, max(1, len(content)), MAX_BLOCK_BYTES):
-        block = memoryview(content)[start : start + MAX_BLOCK_BYTES]
-        is_last = start + MAX_BLOCK_BYTES >= len(content)
-        pieces += BLOCK_HEADER.pack(is_last, len(block), len(block) ^ MAX_BLOCK_BYTES), block
-    return b"".join([*pieces, fastest_zlib.adler32(content).to_bytes(4)])
+    is_compressible = len(zlib.compress(sample, ZLIB_LEVEL)) < MAX_COMPRESSED_FRACTION * len(sample)
+    return zlib.compress(content, ZLIB_LEVEL if is_compressible else zlib.Z_NO_COMPRESSION)
 
 
 def chunk_name(digest: str) -> str:

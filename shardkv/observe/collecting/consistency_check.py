@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.shardctrler.nodes.options import CONTROLLERS
-from shardkv.state.digests import Digest, ShardRange
+from shardkv.state.digests import Digest, DigestFormat, ShardRange
 from shardkv.wire.calls import Code
 from shardkv.wire.rpc.attempts import is_absent
 from shardkv.wire.rpc.candidates import Candidate
@@ -61,6 +61,7 @@ class StartedCheck:
     ranges: tuple[ShardRange, ...]
     members: tuple[str, ...]  # The members' addresses.
     leader: str = ""  # The member that has started the check. It computes its digests without being polled.
+    digest_format: int = DigestFormat.PAIRS
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +158,9 @@ async def start_check(
         elif reply.index:
             ranges = tuple(map(_key_range, reply.shards))
             members = tuple(reply.members)
-            return StartedCheck(reply.id, reply.index, reply.config_num, ranges, members, result.address)
+            return StartedCheck(
+                reply.id, reply.index, reply.config_num, ranges, members, result.address, reply.digest_format
+            )
         else:
             reason = f"{result.address}: {reply.why}"
         if result.code is Code.OK:  # The replica has replied, but another may be of more use.
