@@ -46,7 +46,8 @@ PREALLOCATE_BYTES = 1 << 20
 SMALL_APPEND_BYTES = 64 << 10
 # If the disk was fast recently, the event loop blocks for an append of up to this size.
 MAX_BLOCKING_BYTES = 64 << 10
-MAX_BLOCKING_SECONDS = 0.0004  # The event loop blocks for at most this long.
+# The event loop blocks for at most this long. Blocking saves an append about 50 µs, but reads wait meanwhile.
+MAX_BLOCKING_SECONDS = 0.0004
 # A disk without inodes takes no new file, so it must count as full. With fewer than `SCARCE_INODES`, each one
 # stands for at most `BYTES_PER_INODE` of free space. The default reserve thus includes 512 inodes.
 SCARCE_INODES = 1024
