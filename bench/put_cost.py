@@ -26,7 +26,7 @@ from bench.pairs import ROOT, Load, code_of, measure, run, side_of
 from bench.put_work import ROLES
 
 # The Python calls that the three replicas together may make for a put. Lower this after a gain.
-MAX_CALLS = 550
+MAX_CALLS = 545
 MAX_GROWTH = 1.02
 
 Work = dict[str, dict[str, Counter[str]]]  # The counts per put, by unit, role and function.

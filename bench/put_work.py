@@ -3,7 +3,7 @@
 Which code a put runs depends on timing: on how long syncs take, on the timers that fire, and on the messages
 that arrive together. So three real replicas and their clerk share one event loop here, whose clock advances
 only between puts, by a fixed step. The loop also waits for every sync, as it does for those of a fast disk.
-Other load on the machine therefore changes the counts by less than 0.5 %.
+Other load on the machine therefore has no effect. Only the phases of the timers vary, which is worth under 1 %.
 
 The counts include the replicas' timers and disk threads. They leave out the event loop's own code, since
 servers use uvloop, which has no bytecode. A generator or a coroutine is one call, however often it resumes.
@@ -35,10 +35,11 @@ from shardkv.process.options import ProcessOptions
 from shardkv.process.serving.run import serve
 from shardkv.raft import disk
 
-STEP_SECONDS = 0.001  # A lone put takes about this long.
+# A lone put takes about this long. No timer is a multiple of it, or rounding would decide when that fires.
+STEP_SECONDS = 0.00107
 START_SECONDS = 1.0  # The clock runs for this long first, so that a new group finishes its own entries.
 WARM_UP_PUTS = 100
-PUTS = 200
+PUTS = 400
 SETTLE_ITERATIONS = 20  # This many iterations of the loop finish all work that a put or a timer has caused.
 SYNC_SECONDS = 60.0  # The loop waits for a sync for up to this long.
 VALUE = bytes(256)

@@ -436,9 +436,9 @@ class Connection:
 
         With `can_wait`, the message does not speed up the detection of a dead peer.
         """
-        if self._stream is None and self._loop.time() < self._no_messages_until:
-            return
-        stream = self._open()
+        stream = self._stream
+        if stream is None and self._loop.time() >= self._no_messages_until:
+            stream = self._open()
         if stream is not None and stream.queued_bytes < MAX_QUEUED_BYTES:
             if not can_wait:
                 stream.expect_reply()

@@ -175,7 +175,7 @@ class ServerStream(Stream):
         if self._reading:
             self._process_records()
             # Unless a limit has stopped the processing, whatever is left in the parser is an incomplete record.
-            if now >= self._next_arrival_report_at and len(self._parser) and self._reading:
+            if self._parser.buffer and now >= self._next_arrival_report_at and self._reading:
                 self._next_arrival_report_at = now + ARRIVAL_REPORT_SECONDS
                 self._report_arrival()
 
@@ -318,7 +318,7 @@ class ServerStream(Stream):
 
     def _report_memory(self) -> None:
         """Report this stream's memory use to the listener, except for an authenticated caller's small calls."""
-        buffered = len(self._parser) + self._running_bytes
+        buffered = len(self._parser.buffer) + self._running_bytes
         if self._paused and self._transport is not None:
             buffered += self.queued_bytes + self._transport.get_write_buffer_size()
         if buffered <= UNCOUNTED_BYTES and not self._parser.limit_payloads:
@@ -523,7 +523,7 @@ class ServerStream(Stream):
             return
         self._reading = True
         self._transport.resume_reading()
-        if len(self._parser) or self._hello is not None:
+        if self._parser.buffer or self._hello is not None:
             self._process_records()
 
     def _may_read(self) -> bool:
