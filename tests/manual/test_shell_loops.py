@@ -21,7 +21,9 @@ stub() {
   [ "$*" != "$FAILING" ] || return 1
   [[ "$*" != "kubectl get"* ]] || echo pod/a pod/b
 }
-for name in shardkv kv kubectl secret scp ssh install sed curl; do eval "$name() { stub $name \\"\\$@\\"; }"; done
+for name in shardkv kv kubectl secret scp ssh install sed curl; do
+  eval "$name() { stub $name \\"\\$@\\"; }"
+done
 sleep() { :; }
 timeout() { shift 2; "$@"; }
 date() { :; }
