@@ -63,6 +63,8 @@ MAX_RANGES = 100_000  # The number of ranges in one poll.
 REPLY_BYTES = 1 << 20
 # The limit on all partial replies to one poll. Only a new poll shows that the watcher keeps up with them.
 PARTIAL_BYTES = 256 << 10
+# A reply with more changes takes milliseconds, so an iteration of the event loop builds only one of those.
+LARGE_REPLY_CHANGES = 1000
 # Scans and replies are paced by these costs, which are several times the CPU time that they take.
 REPLY_SECONDS = 0.0005  # The cost of waking one poll, which allows 2,000 per second.
 SCAN_SECONDS = 0.000_015  # The cost of scanning for one poll.
@@ -138,6 +140,7 @@ class WatchService(Service):
         # The buffer and the index for which the cached replies are valid.
         self._replies_valid_for: tuple[ChangeBuffer, Index] = self._buffer, 0
         self._replies_bytes = 0  # The size of the cached replies and of their requests.
+        self._has_built_large_reply = False  # This refers to the current iteration of the event loop.
         self._next_at = 0.0  # The earliest time for the next batch, by the loop's clock.
         self._confirmations = Confirmations(replica, machine)
         self._frozen_polls = 0  # The number of polls that had frozen keys when they began to wait.
@@ -368,11 +371,15 @@ class WatchService(Service):
 
     async def _reply(self, segments: tuple[WatchSegment, ...], with_previous: bool, size: int) -> SharedReply:
         """The reply for these segments, from the cache if possible. `size` is the size of the request."""
-        buffer = self._machine.change_buffer
-        is_cache_valid = self._replies_valid_for == (buffer, buffer.last)
-        reply = self._replies.get((segments, with_previous))
-        if is_cache_valid and reply is not None:
-            return reply  # Even a reply that exceeds the cache's limit is shared, until another one is needed.
+        while True:
+            buffer = self._machine.change_buffer
+            is_cache_valid = self._replies_valid_for == (buffer, buffer.last)
+            reply = self._replies.get((segments, with_previous))
+            if is_cache_valid and reply is not None:
+                return reply  # Even a reply above the cache's limit is shared, until another one is needed.
+            if not self._has_built_large_reply:
+                break
+            await asyncio.sleep(0)
         if not is_cache_valid or self._replies_bytes > REPLY_BYTES:
             self._replies = {}
             self._replies_bytes = 0
@@ -382,10 +389,16 @@ class WatchService(Service):
                 updates = self._collect_updates(segments, with_previous, is_current=False)
                 reply = self._replies[segments, with_previous] = _build_reply(segments, updates)
                 self._replies_bytes += size + len(reply.encoded)
+                if sum([len(update.changes) for update in updates]) > LARGE_REPLY_CHANGES:
+                    self._has_built_large_reply = True
+                    asyncio.get_running_loop().call_soon(self._on_next_iteration)
                 return reply
         await self._replica.read_barrier()
         updates = self._collect_updates(segments, with_previous, is_current=True)
         return replace(_build_reply(segments, updates), is_current=True)
+
+    def _on_next_iteration(self) -> None:
+        self._has_built_large_reply = False
 
     def _collect_updates(
         self, segments: Sequence[WatchSegment], with_previous: bool, is_current: bool

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from shardkv.server import watching
@@ -145,6 +147,24 @@ def test_previous_values_count_towards_the_size_of_a_reply(wants_previous, count
     machine = new_machine()
     machine.apply(entries((1000, step) for step in [*BEGINNING, writes((PUT, b"a/1", bytes(100))), PUT_ONE]))
     assert [len(update.changes) for update in poll(machine, 3, 2, wants_previous=wants_previous)] == counts
+
+
+@pytest.mark.parametrize(("large_changes", "replied"), [(0, [True, False, True]), (1, [True, True, True])])
+def test_one_iteration_builds_only_one_large_reply_and_shares_it(large_changes, replied, monkeypatch):
+    monkeypatch.setattr(watching, "LARGE_REPLY_CHANGES", large_changes)
+    machine = new_machine()
+    machine.apply(entries((1000, step) for step in [*BEGINNING, PUT_ONE]))
+    service = watching.WatchService(REPLICA, machine)
+
+    async def scenario():
+        cursor = WatchCursor(machine.incarnation, 2, 1)
+        segments = [(WatchSegment(((b"a/", end),), cursor),) for end in (b"b", b"c", b"b")]
+        tasks = [asyncio.create_task(service._reply(each, False, 0)) for each in segments]
+        await asyncio.sleep(0)
+        assert [task.done() for task in tasks] == replied
+        assert all(reply.has_changes for reply in await asyncio.gather(*tasks))
+
+    run(scenario())
 
 
 @in_virtual_time
