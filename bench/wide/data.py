@@ -14,7 +14,7 @@ from typing import NamedTuple
 SMALL, LARGE = SIZES = ("small", "large")
 
 ROOT = b"redis/0/"
-TABLE = ROOT + b"table/"  # It is filled once, and then only read.
+TABLE = ROOT + b"table/"  # It is filled once, and its keys and values never change.
 TEMPORARY = ROOT + b"temporary/"  # It is for jobs that write a range, and need it to be empty beforehand.
 WORK = ROOT + b"work/"
 AREAS = (TABLE, TEMPORARY, WORK)

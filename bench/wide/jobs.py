@@ -26,6 +26,8 @@ from bench.wide.via_command import ViaCommand
 
 TTL_SECONDS = 3600  # No key expires during a run.
 POOL_KEYS = 20  # A job that overwrites keys takes turns among so many.
+WRITES_BETWEEN_COUNTS = 3
+FIRST_COUNT_STRIDE = 100  # Nearly all blocks of a replica's cache of counts have more keys than this.
 # A waiter gets a random time in this range to begin waiting, so that the job is in step with no timer.
 # The watch of etcd's waiter starts at a past revision, and so takes up to 0.1 s to become current.
 WAIT_SECONDS = (0.12, 0.15)
@@ -139,7 +141,17 @@ async def list_keys(run: Run) -> None:
 
 
 async def count(run: Run) -> None:
+    """Count the table again, after a few of its keys were written."""
+    await resolved(run.api.count(TABLE))
     for _ in run.calls():
+        run.helper.batch(run.data.rng.sample(run.data.table, WRITES_BETWEEN_COUNTS))
+        assert await run.time(run.api.count, TABLE) == run.sizes.table_keys
+
+
+async def first_count(run: Run) -> None:
+    """Count the table while no earlier count helps, because a key was written in each cached block."""
+    for _ in run.calls():
+        run.helper.batch(run.data.table[::FIRST_COUNT_STRIDE])
         assert await run.time(run.api.count, TABLE) == run.sizes.table_keys
 
 

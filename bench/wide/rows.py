@@ -40,10 +40,11 @@ JOBS = {
     "scan": Job(BUT_REDIS, "batch_keys", BOTH_ETCDS, needs_table=True),
     "long_scan": Job(BUT_REDIS, "scan_keys", BOTH_ETCDS, needs_table=True),
     "list_keys": Job(INTERFACES, "listed_keys", BOTH_ETCDS, needs_table=True),
-    "count": Job(BUT_REDIS, "table_keys", BOTH_ETCDS, needs_table=True),
     "snapshot": Job((*PYTHON, GRPC, HTTP), "table_keys", baseline=(3, "put"), needs_table=True),
     "snapshot_scan": Job((*PYTHON, GRPC, HTTP), "scan_keys", baseline=(1, "long_scan"), needs_table=True),
     "dump": Job((CLI,), "table_keys", baseline=(4, "long_scan"), needs_table=True),
+    "count": Job(BUT_REDIS, "table_keys", BOTH_ETCDS, needs_table=True),
+    "first_count": Job(BUT_REDIS, "table_keys", BOTH_ETCDS, needs_table=True),
     "put": Job(INTERFACES, "value_bytes", BOTH_ETCDS),
     "put_ttl": Job(INTERFACES, "value_bytes", (ETCD,)),
     "cas": Job(BUT_REDIS, "value_bytes", (ETCD,)),
@@ -81,7 +82,10 @@ class Row(NamedTuple):
 
 
 # The geometric mean leaves these out. etcd counts keys in an index in its memory, and `etcdctl` is compiled.
-OUTSIDE_OF_MEAN = (Row("count", LARGE, CLERK), Row("get", SMALL, CLI), Row("put", SMALL, CLI))
+OUTSIDE_OF_MEAN = (
+    *(Row(job, LARGE, CLERK) for job in ("count", "first_count")),
+    *(Row(job, SMALL, CLI) for job in ("get", "put")),
+)
 # What a new user tries first, and compares with etcd.
 EVERYDAY = (
     *OUTSIDE_OF_MEAN,

@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol
 
 from shardkv.raft.catch_up.snapshot import SnapshotSink, SnapshotSource
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
+from shardkv.storage.key_counts import KeyCounts
 from shardkv.storage.prefetch import Prefetcher
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.status import ScrubProgress
@@ -99,6 +100,9 @@ class Engine(Protocol):
 
     prefetcher: Prefetcher
     """Loads cold keys in the background. The engine reports slow reads to it, and replaces it in `install`."""
+
+    key_counts: KeyCounts
+    """The blocks of keys that counts have read. The engine invalidates each block in which a key changes."""
 
     has_tables: bool
     """Whether this engine builds and checks tables. All engines can `ingest`, because the leader decides."""

@@ -12,6 +12,7 @@ from sortedcontainers import SortedDict
 from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
 from shardkv.storage.engine import BatchSize, Range, Table, TableWriter, View, ViewGone, in_batches
+from shardkv.storage.key_counts import KeyCounts
 from shardkv.storage.prefetch import Prefetcher
 from shardkv.wire.status import ScrubProgress
 
@@ -29,6 +30,7 @@ class MemoryEngine(InMemoryMachine):
         super().__init__(directory)
         self._pairs = SortedDict()
         self.prefetcher = Prefetcher()
+        self.key_counts = KeyCounts()
         self.validate_snapshot: Callable[[View], None] = lambda view: None
         self.is_disk_full: Callable[[], bool] = lambda: False
         self.on_deleted: Callable[[bytes, int, int], None] = lambda key, keys, size_bytes: None
@@ -60,6 +62,8 @@ class MemoryEngine(InMemoryMachine):
     def write(
         self, deleted: Sequence[Range], changes: dict[bytes, bytes | None], applied: SnapshotMeta
     ) -> None:
+        if self.key_counts.bounds:
+            self.key_counts.invalidate(deleted, changes)
         for start, end in deleted:
             for key in list(self._pairs.irange(start, end, inclusive=(True, False))):
                 del self._pairs[key]
@@ -87,6 +91,7 @@ class MemoryEngine(InMemoryMachine):
     def ingest(self, table: Table, end: bytes, durable_index: Index) -> None:
         from shardkv.storage.sst import read_pairs  # Only a leader that stores its data on disk sends tables.
 
+        self.key_counts.clear()
         self._pairs.update(read_pairs(table))
 
     def reclaim(self, start: bytes, end: bytes) -> None:
@@ -155,6 +160,7 @@ class MemoryEngine(InMemoryMachine):
             raise ValueError("the last pair is cut short")
         self.validate_snapshot(MemoryView(self.applied, SortedDict(pairs)))
         self._pairs = SortedDict(pairs)
+        self.key_counts.clear()
 
 
 def pack_pairs(pairs: Iterable[tuple[bytes, bytes]]) -> bytes:

@@ -19,6 +19,7 @@ from shardkv.state.values import (
     version_in,
 )
 from shardkv.storage.engine import BatchSize
+from shardkv.storage.key_counts import KeyCounts
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import PLAIN_HEADER, WireEntry, pack_entry
@@ -46,6 +47,9 @@ MIN_KEYS_FOR_SEEK = 32  # Reading the expiry entries of so many keys costs more 
 
 class RangeReads(Protocol):
     """The range reads of `storage.engine.Engine`."""
+
+    @property
+    def key_counts(self) -> KeyCounts: ...
 
     def scan(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[tuple[bytes, bytes]]: ...
 
@@ -260,25 +264,37 @@ def count_page(
     limit: int,
     time: TimeSlice | None = None,
 ) -> tuple[bytes, int]:
-    """Count one page of keys. Returns the encoded count (`pack_tally`) and the number of keys."""
+    """Count one page of keys. Returns the encoded count (`pack_tally`) and the number of keys that were read.
+
+    Unless the caller has set a `limit`, the page also has any number of keys that the engine's cache knows.
+    """
     time = time or TimeSlice()
     stop = min(filter(None, (end, descriptor.end)), default=b"")
+    cache = KeyCounts() if limit else machine.engine.key_counts
     limit = min(limit or COUNT_PAGE_KEYS, COUNT_PAGE_KEYS)
-    scanned = 0
-    try:
-        for batch in machine.engine.key_batches(*layout.data_range(start, stop), lambda: time.batch_steps):
-            scanned += len(batch)
-            if scanned > limit or (time.has_elapsed() and scanned > 1):
-                return _unfinished_count(batch, scanned, limit)
-    except TooManyTombstones:
-        if scanned <= SCAN_PAGE_PAIRS:
-            raise
-        return _unfinished_count(batch, scanned, limit)  # Each retry would count all these keys again.
+    position, high = layout.data_range(start, stop)
+    cached = scanned = 0
+    while position < high:
+        known, gap_start, position = cache.next_gap(position, high)
+        cached += known
+        batches = machine.engine.key_batches(gap_start, position, lambda: time.batch_steps)
+        batch: list[bytes] = []
+        try:
+            for batch in cache.record(gap_start, position, batches):
+                scanned += len(batch)
+                if scanned > limit or (time.has_elapsed() and scanned > 1):
+                    return _unfinished_count(batch, cached, scanned, limit)
+        except TooManyTombstones:
+            if scanned <= SCAN_PAGE_PAIRS or not batch:
+                raise
+            return _unfinished_count(batch, cached, scanned, limit)  # A retry might read all these keys again.
+        if position < high and time.has_elapsed():  # Even a gap without keys takes a seek.
+            return pack_tally(False, position[1:], cached + scanned), scanned
     is_last = stop == end
-    return pack_tally(is_last, b"" if is_last else stop, scanned), scanned
+    return pack_tally(is_last, b"" if is_last else stop, cached + scanned), scanned
 
 
-def _unfinished_count(last_batch: list[bytes], scanned: int, limit: int) -> tuple[bytes, int]:
-    """The page for the keys scanned so far. It leaves out at least the last, because its cursor is a key."""
+def _unfinished_count(last_batch: list[bytes], cached: int, scanned: int, limit: int) -> tuple[bytes, int]:
+    """The page for the keys counted so far. It leaves out at least the last, because its cursor is a key."""
     count = min(scanned - 1, limit)
-    return pack_tally(False, last_batch[count - scanned][1:], count), count
+    return pack_tally(False, last_batch[count - scanned][1:], cached + count), count

@@ -27,6 +27,7 @@ from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.read_sets import items_of_section
 from shardkv.state.values import value_in
 from shardkv.storage.engine import BatchSize, View, ViewGone, in_batches
+from shardkv.storage.key_counts import KeyCounts
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
     COMPARE,
@@ -53,6 +54,11 @@ class _ViewReader:
         self._view = view
         # The last range that was found empty. Without it, each get would step over the same run of tombstones.
         self._gap = b"", b""
+
+    @property
+    def key_counts(self) -> KeyCounts:
+        """Each page gets an empty cache, so that an open snapshot holds no further memory."""
+        return KeyCounts()
 
     def get(self, key: bytes) -> bytes | None:
         if self._gap[0] <= key < self._gap[1]:

@@ -165,6 +165,7 @@ class SimEngine(MemoryEngine):
             self._image = self.applied, self.dump()
         if self._rng.random() < 0.8:  # A busy engine writes the pairs instead, so a crash loses them.
             self._store_image(pairs)
+        self.key_counts.clear()
         self._pairs.update(pairs)
         self._counts["ingested tables"] += 1
 
