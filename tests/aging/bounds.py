@@ -3,6 +3,9 @@
 Any other count must grow by less than `NOISE_PER_EVENT`, so a leak of one item for each event is found.
 """
 
+from dataclasses import replace
+
+from shardkv.client.coordination import leases
 from shardkv.client.core.commit import turns
 from shardkv.raft.protocol.state import MAX_TIMED_BROADCASTS
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
@@ -22,6 +25,7 @@ LOWERED_LIMITS = [
     (deduplication, "MAX_FINAL_TOMBSTONES", 4),
     (heat, "MAX_COLUMNS", 8),
     (key_survival, "MAX_WITNESSES", 4),
+    (leases, "OPTIONS", replace(leases.OPTIONS, max_contended_locks=4)),
     (turns, "MAX_HOT_KEYS", 4),
     (touches, "PAGES", 2),
 ]
@@ -35,6 +39,7 @@ MAX_LENGTHS = {
     "ChangeBuffer._items": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
     "ChangeBuffer._commits": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,  # They go with their items.
     "ChangeBuffer._terms": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
+    "LeaseKeepAlive._contended": 4,
     "LeaderReads.sent_at": MAX_TIMED_BROADCASTS,
     "OlderCopyDetector._reported": 2,  # A leader keeps its last report to each follower.
     "HeatMap.columns": 8,
