@@ -103,7 +103,8 @@ class ViaGrpc:
         assert not self._call("Batch", operations=puts).errors
 
     def delete_prefix(self, prefix: bytes) -> int:
-        return sum(page.deleted for page in self._pages("DeleteRange", prefix, end=end_of(prefix)))
+        pages = self._pages("DeleteRange", prefix, end=end_of(prefix), limit=10_000)
+        return sum(page.deleted for page in pages)
 
     @contextmanager
     def watch(self, prefix: bytes) -> Iterator[Callable[[bytes], None]]:

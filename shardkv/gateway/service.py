@@ -46,6 +46,7 @@ MIN_HEARTBEAT_MS = 100  # A watch sends heartbeats at most this often.
 # One `List` call ends after this many reads, or once its keys have this many bytes.
 MAX_LIST_READS = 32
 MAX_LIST_BYTES = 1 << 20
+DEFAULT_DELETE_LIMIT = 1000  # A caller may rely on this bound, so a larger page needs its `limit`.
 HISTORY_PAGE_BYTES = 64 << 10  # A page of `History` has at most this size, unless it is a single change.
 CHANGE_OVERHEAD_BYTES = 48  # The most that a change takes there besides its key and its values.
 
@@ -93,7 +94,8 @@ class KVService(pb_grpc.KVServicer):
         return await run_transaction(self._dispatcher, self._gateway, call, request, identity)
 
     async def DeleteRange(self, request: pb.DeleteRangeRequest, context: Any) -> pb.DeleteRangeReply:
-        operation = KeyOperation(DELETE_RANGE, request.start, frames.pack_range(request.end, request.limit))
+        argument = frames.pack_range(request.end, request.limit or DEFAULT_DELETE_LIMIT)
+        operation = KeyOperation(DELETE_RANGE, request.start, argument)
         try:
             done = await self.write_one(context, operation, request)
             finished, cursor, count = frames.unpack_tally(done.result)

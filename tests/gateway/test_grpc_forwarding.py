@@ -300,3 +300,16 @@ async def test_a_replica_that_has_applied_nothing_yet_returns_the_versions_of_a_
     server = servers(world, 3)[0]
     (item,) = (await service_at(world, server).Scan(pb.ScanRequest(end=b"\x02"), Context())).items
     assert not server.machine.has_versions and item.version == (await clerk.get_entry(HERE)).version
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_range_delete_has_a_large_page_only_with_a_limit(world: World) -> None:
+    await world.wait_for_levels()
+    async with world.clerk().batch() as batch:
+        for number in range(2500):
+            batch.put(b"k%04d" % number, b"")
+    (server,) = servers(world, 1)
+    for limit, deleted in (0, 1000), (10_000, 1500):
+        request = pb.DeleteRangeRequest(start=b"k", end=b"l", limit=limit)
+        assert (await service_at(world, server).DeleteRange(request, Context())).deleted == deleted
