@@ -163,6 +163,7 @@ class Attempt[S: DirectStream]:
     issued_ms = 0
     write: Operation | None = None  # The operation of a write with several keys, which the core continues.
     result: Result | None = None
+    is_transferred = False  # Whether the core has been asked to continue it.
     batch: Batch | None = None
     # For several operations: the positions in the call of each section's, and the results after the first.
     sections: Sequence[list[int]] = ()
@@ -403,7 +404,10 @@ class DirectPath[S: DirectStream]:
         if self._peek(min(keys)) == first == self._peek(max(keys)):
             return {first[0]: list(range(len(keys)))}
         by_shard = defaultdict[ShardId, list[int]](list)
-        for at, place in enumerate(map(self._peek, keys)):  # Hot path: runs per operation.
+        # The map may change meanwhile. In two sections, the writes to one key could be applied out of order.
+        places: dict[bytes, tuple[ShardId, Gid] | None] = {}
+        for at, key in enumerate(keys):  # Hot path: runs per operation.
+            place = places.setdefault(key, self._peek(key))
             if place is None or place[1] != first[1]:
                 return None
             by_shard[place[0]].append(at)
@@ -495,6 +499,7 @@ class DirectPath[S: DirectStream]:
     def transfer_to_core(self, attempt: Attempt[S], reply: Reply, waiter: Waiter | None) -> None:
         """Let the core continue a started attempt, and give its outcome to `waiter`."""
         self._loop.call_soon_threadsafe(self._take_over, attempt, reply, waiter)
+        attempt.is_transferred = True  # This comes last, because a signal may prevent the call above.
 
     def cancel(self, attempt: Attempt[S]) -> None:
         """Report that the caller has left, at any step. The core cancels a write that may have been sent."""
@@ -508,7 +513,7 @@ class DirectPath[S: DirectStream]:
         handler returns. Or a second signal has interrupted `cancel`.
         """
         for attempt in list(self.attempts):
-            if attempt.thread == threading.get_ident():
+            if attempt.thread == threading.get_ident() and not attempt.is_transferred:
                 self.transfer_to_core(attempt, None, None)
 
     # ---- Taking over attempts, on the core's event loop

@@ -137,6 +137,44 @@ def test_a_batch_takes_effect_once_through_a_change_of_its_route(fault: str, is_
     scenario()
 
 
+@one_shard
+async def test_the_writes_to_a_key_keep_their_order_if_the_map_changes_while_a_batch_is_packed(
+    world: World,
+) -> None:
+    clerk = await direct_clerk(world)
+    shard = (await world.config()).lookup(b"a")
+    await world.split(shard.id, b"m", force=True)
+    await world.settle()
+    await clerk.multi_get(["a", "z"])
+    peek = clerk.direct._peek
+    # The core's thread learns of the split after the caller has looked up the first write to "n".
+    outdated = [(shard.id, shard.gid)]
+
+    def peek_during_refresh(key: bytes) -> object:
+        return outdated.pop() if key == b"n" and outdated else peek(key)
+
+    writes = [(INCR, key, pack_delta(1)) for key in (b"a", b"n", b"n", b"z")]
+    with mock.patch.object(clerk.direct, "_peek", peek_during_refresh):
+        attempt = clerk.direct.prepare_writes(writes, 60.0)
+    assert attempt is not None and attempt.batch is not None and not outdated
+    reply = clerk.direct.take_other_results(attempt, await send(start(clerk, attempt), attempt))
+    await transfer_to_core(clerk, attempt, reply)
+    assert [attempt.batch.outcomes[at] for at in (1, 2)] == [(Status.OK, b"1"), (Status.OK, b"2")]
+
+
+@one_shard
+async def test_the_further_writes_of_a_batch_do_not_transfer_its_attempt_again(world: World) -> None:
+    clerk = await direct_clerk(world)
+    attempt = prepare(clerk, b"n")
+    start(clerk, attempt)
+    with mock.patch.object(clerk.direct, "_take_over", wraps=clerk.direct._take_over) as take_over:
+        clerk.direct.transfer_to_core(attempt, NOT_SENT, None)
+        for _ in range(100):
+            clerk.direct.transfer_interrupted()  # The driver calls this for each write that it queues.
+        assert await clerk.incr("n") == 2
+    take_over.assert_called_once()
+
+
 async def lose_the_reply(route: Route[SimStream], attempt: Attempt[SimStream], seconds: float) -> Reply:
     """Let a direct write be applied, while its caller waits in vain."""
     await send(route, attempt)
