@@ -241,7 +241,7 @@ def _take_pairs(
 def _take_keys(
     engine: RangeReads, low: bytes, high: bytes, limit: int, max_bytes: int, time: TimeSlice | None
 ) -> tuple[list[bytes], bytes | None]:
-    """Like `_take_pairs` without values. It reads batches, so it may exceed `max_bytes` by one of those."""
+    """Like `_take_pairs` without values, and in batches. Only a page of one key exceeds `max_bytes`."""
     time = time or TimeSlice()
     limit = min(limit or SCAN_PAGE_PAIRS, SCAN_PAGE_PAIRS)
     free_bytes = min(max_bytes, SCAN_PAGE_BYTES)
@@ -250,8 +250,10 @@ def _take_keys(
     for batch in engine.key_batches(low, high, lambda: min(time.batch_steps, limit + 1 - len(items))):
         items.extend(batch)
         free_bytes -= sum(map(len, batch))
-        if len(items) > limit or ((time.has_elapsed() or free_bytes <= 0) and len(items) > 1):
-            following = items.pop()[1:]
+        if len(items) > limit or ((time.has_elapsed() or free_bytes < 0) and len(items) > 1):
+            while following is None or (free_bytes < 0 and len(items) > 1):  # A batch may have megabytes.
+                free_bytes += len(items[-1])
+                following = items.pop()[1:]
             break
     return [item[1:] for item in items], following
 

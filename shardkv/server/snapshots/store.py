@@ -52,7 +52,7 @@ class _ViewReader:
 
     def __init__(self, view: View) -> None:
         self._view = view
-        # The last range that was found empty. Without it, each get would step over the same run of tombstones.
+        # The last range that was found empty. Without it, each read would step over the same tombstones.
         self._gap = b"", b""
 
     @property
@@ -77,6 +77,10 @@ class _ViewReader:
         return takewhile(lambda pair: pair[0] >= start, self._view.scan_back(end))
 
     def keys(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[bytes]:
+        if self.get(start) is None:
+            start = self._gap[1]
+        if start >= end:
+            return iter(())
         return takewhile(end.__gt__, map(itemgetter(0), self._view.scan(start)))
 
     def key_batches(self, start: bytes, end: bytes, size: BatchSize) -> Iterator[list[bytes]]:

@@ -13,15 +13,15 @@ from shardkv.server import state_views
 from shardkv.server.reads import pages
 from shardkv.server.reports import sizes
 from shardkv.server.snapshots.options import DEFAULT_OPTIONS
-from shardkv.server.snapshots.store import SnapshotStore
-from shardkv.state import commands
+from shardkv.server.snapshots.store import OpenSnapshot, SnapshotStore
+from shardkv.state import commands, layout
 from shardkv.state.values import HEADER, MARKER
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import unpack_entry
 from shardkv.wire.kv.frames import ENTRIES, GET, PUT, RANGE, RANGE_BACK, Status, pack_range
 from shardkv.wire.kv.key_ranges import KeyRanges
-from shardkv.wire.util.time_slice import MAX_BATCH_STEPS, SLICE_MS, TimeSlice
+from shardkv.wire.util.time_slice import SLICE_MS, TimeSlice
 from tests.server.one_replica import SLOW_READ_SECONDS, OneReplica, read_frame, read_section, sections_in
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import write
@@ -70,13 +70,18 @@ def test_a_page_of_keys_ends_where_the_page_of_their_pairs_does(limit):
     assert scan(replica, RANGE, limit, 1 << 20, frames.KEYS_ONLY) == scan(replica, RANGE, limit, 1 << 20)
 
 
-@pytest.mark.parametrize("max_bytes", [1, 5, 6, 500])
-def test_a_page_of_keys_exceeds_its_size_by_less_than_one_batch(max_bytes):
+@pytest.mark.parametrize("max_bytes", [1, 5, 6, 499, 500, 501])
+def test_a_page_of_keys_has_as_many_as_fit_and_at_least_one(max_bytes):
     keys = [b"a%03d" % number for number in range(400)]
     page = scan(OneReplica([(key, VALUE) for key in keys]), RANGE, 0, max_bytes, frames.KEYS_ONLY)
     is_last, cursor, found, _ = frames.unpack_columns(page)
-    assert not is_last and [*found, cursor] == keys[: len(found) + 1]
-    assert max(1, max_bytes // 5 - 1) <= len(found) < max_bytes // 5 + MAX_BATCH_STEPS
+    assert not is_last and [*found, cursor] == keys[: max(1, max_bytes // 5) + 1]
+
+
+def test_long_keys_after_short_ones_do_not_overfill_a_page_of_keys():
+    keys = [b"a%03d" % number for number in range(63)] + [b"b%02d" % n + bytes(65_532) for n in range(70)]
+    page = scan(OneReplica([(key, b"") for key in keys]), RANGE, 0, 4 << 20, frames.KEYS_ONLY)
+    assert len(page) < 2 * pages.SCAN_PAGE_BYTES
 
 
 def test_a_count_ends_at_its_limit():
@@ -176,6 +181,19 @@ async def test_on_a_slow_disk_the_reads_of_a_snapshot_are_prefetched_and_run_one
         await asyncio.sleep(0)
         finished.add(sum(read.done() for read in reads))
     assert finished == {0, 1, 2, 3}
+
+
+def test_the_pages_of_a_snapshot_search_a_range_without_ttls_only_once(monkeypatch):
+    """Each search would step over all tombstones up to the next expiry entry, even beyond the page."""
+    keys = [b"a%03d" % number for number in range(3 * pages.MIN_KEYS_FOR_SEEK)]
+    machine = OneReplica([(key, VALUE) for key in keys]).machine
+    snapshot, seeks = OpenSnapshot(machine, KeyRanges.of([(b"", b"")]), 0, 0), []
+    scan_view = snapshot.view.scan
+    monkeypatch.setattr(snapshot.view, "scan", lambda start: seeks.append(start) or scan_view(start))
+    for first in keys[:: pages.MIN_KEYS_FOR_SEEK]:
+        _, page = snapshot.read(RANGE, first, pack_range(b"", pages.MIN_KEYS_FOR_SEEK, ENTRIES), TimeSlice())
+        assert len(frames.unpack_page(page)[2]) == pages.MIN_KEYS_FOR_SEEK
+    assert [item for item in seeks if not item.startswith(b"d")] == [layout.expiry_key(keys[0])]
 
 
 # ---- Views, digests and sizes
