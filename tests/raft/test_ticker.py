@@ -20,8 +20,12 @@ class TickedCore:
         self.is_leader = is_leader
         self.deliveries = []
         self.lateness = Wait()
+        self.missed_ticks = 0
         self.ticker = Ticker(self, 1.0, self.tick, self.lateness)
         self.ticker.schedule()
+
+    def on_missed_ticks(self, count):
+        self.missed_ticks += count
 
     def skippable_ticks(self) -> int:
         return self.skippable
@@ -67,4 +71,4 @@ async def test_a_pause_of_the_process_is_measured_and_not_made_up_for():
     process.block(20)
     await asyncio.sleep(21)
     assert core.deliveries == [(20, 4)]
-    assert core.lateness.high(21) == 16
+    assert core.lateness.high(21) == core.missed_ticks == 16

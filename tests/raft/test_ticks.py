@@ -62,6 +62,20 @@ async def test_a_replica_that_was_paused_reads_its_messages_before_it_campaigns(
 
 
 @in_world(3)
+async def test_missed_ticks_hasten_only_a_heartbeat(world: RaftWorld) -> None:
+    """While a write is in flight, a busy leader gets only one tick each time that its late timer fires."""
+    leader = await world.leader()
+    await world.converge()
+    for core in map(world.core, world.ids):
+        ticks_left = core.timer.ticks_left
+        core.on_missed_ticks(100)
+        assert core.timer.ticks_left == ticks_left
+    core = world.core(leader)
+    core.tick(core.now)
+    assert core.is_leader and core.role.heartbeat_elapsed == 0 and not core.outbox.is_empty
+
+
+@in_world(3)
 async def test_an_excluded_replica_gets_no_ticks(world: RaftWorld) -> None:
     leader = await world.leader()
     await world.converge()
