@@ -30,4 +30,4 @@ def test_the_guard_compares_with_the_last_release_unless_another_commit_is_chose
     shown = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True, timeout=60)
     commit = chosen or LAST_COMMIT
     benchmarks = re.findall(r"-m bench\.(\w+) (\S+)", shown)
-    assert benchmarks == [("pairs", commit), ("clerks", commit), ("patterns", commit), ("wide", commit)]
+    assert benchmarks == [(name, commit) for name in ("put_cost", "pairs", "clerks", "patterns", "wide")]

@@ -66,8 +66,11 @@ def test_an_encoded_body_is_rejected(http, headers):
 
 @pytest.mark.parametrize("route", ["scan", "ls", "watch"])
 def test_a_stream_ends_in_http_1_0(http, route):
-    assert http("PUT", "/v1/kv/old/a", "v").status == 204
-    request = f"GET /v1/{route}?prefix=old/&limit=1 HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
+    """A listing of one page has a length instead, so these need several pages."""
+    limit = 1 if route == "watch" else 600
+    for number in range(limit):
+        assert http("PUT", f"/v1/kv/old/{number:04000}", "v").status == 204
+    request = f"GET /v1/{route}?prefix=old/&limit={limit} HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
     assert json.loads(read_until_closed(http, request.encode()).partition(b"\r\n\r\n")[2])
 
 
