@@ -182,6 +182,8 @@ def test_the_five_lines_run_from_a_wheel_in_a_new_environment(
     install = [*pip, "install", "--quiet", "--no-compile", str(wheel)]
     before = size_of(tmp_path / "env/lib")
     subprocess.run(install, check=True, timeout=100, env=bare | proxies_for_downloads(), cwd=tmp_path)
+    added = size_of(tmp_path / "env/lib") - before  # The runs below may add bytecode, which is not installed.
+    assert added <= 15 << 20, f"the bare install has {added >> 20} MiB"
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     result = subprocess.run(
         [there, "-c", ABSENT], capture_output=True, text=True, env=bare, cwd=tmp_path, timeout=30
@@ -190,8 +192,6 @@ def test_the_five_lines_run_from_a_wheel_in_a_new_environment(
     command = [there, "-c", FIVE_LINES, shardkv_cluster.controllers[0]]
     ran = subprocess.run(command, capture_output=True, text=True, env=bare, cwd=tmp_path, timeout=60)
     assert ran.stdout == "turns\n", ran.stderr
-    added = size_of(tmp_path / "env/lib") - before
-    assert added <= 15 << 20, f"the bare install has {added >> 20} MiB"
 
 
 # A shell script that exercises each extra. $HERE has the controllers of a running cluster.
