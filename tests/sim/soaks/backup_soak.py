@@ -36,7 +36,7 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.cluster_time import service as cluster_time
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
-from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.features import FLOOR, LEVEL, Feature
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
@@ -574,7 +574,9 @@ def run_seed(seed: int) -> Counter[str]:
             counts = await Scenario(seed).run()
         return counts + await ArchiveEnds(seed).run()
 
-    with loop.logging_disabled(), simulated_backups(), supporting(level_of(seed)):
+    # Below the floor, the groups stand for an older release, whose shards could still move.
+    moves_allowed = mock.patch("shardkv.server.migration.source.FLOOR", min(level_of(seed), FLOOR))
+    with loop.logging_disabled(), simulated_backups(), supporting(level_of(seed)), moves_allowed:
         return loop.run(run(), seed=seed)
 
 
