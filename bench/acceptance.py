@@ -9,8 +9,6 @@ resume    a stopped consumer misses none of a million retained changes, and need
 locks     paused or killed holders, a stopped group, 1,000 cancelled calls, restarts, and a restore
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

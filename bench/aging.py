@@ -11,8 +11,6 @@ two replicas. Each kill strikes at the worst time, just before the state would b
 The exit status is 1 if an aged replica needs more than three times as long as the new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -9,8 +9,6 @@ CPU time is that of the producer, the worker and all servers. A round first queu
 worker drain the queue.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

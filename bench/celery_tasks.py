@@ -1,7 +1,5 @@
 """The Celery application of `bench/celery_brokers.py`. Its tasks write their start times to a journal file."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -5,8 +5,6 @@ the API that all revisions have. Unlike `shardkv bench`, it draws no random numb
 that only the clerk is measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ revision's clerk talks to a cluster of the same revision. `--guard PERCENT` fail
 grown by more than that, both by this percentile and by the median of the rounds' ratios.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -6,8 +6,6 @@ time is that of all three replicas, and includes those puts. For a scan of all k
 The exit status is 1 if there was an election.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The command line of every `python -m bench.NAME`: `--help`, one-line usage errors, and cleanup on signals."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import subprocess

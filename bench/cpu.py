@@ -1,7 +1,5 @@
 """Measuring and limiting the CPU time of other processes. Limits use Linux control groups (cgroups)."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

@@ -11,8 +11,6 @@ reply without the key. A key is early if it is gone before the put was sent plus
 `cpu` also runs with release 0.3: execute this file with that release's code in PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

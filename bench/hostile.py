@@ -6,8 +6,6 @@ closed loop, and new clerks connect. Then a Raft message of term 2^64 - 1 is sen
 as a cluster process, and by a cluster process. A run takes about three minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

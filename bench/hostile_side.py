@@ -13,8 +13,6 @@ real attackers do not use the CPU of the machine that they attack. It uses bare 
 it less than it costs the server.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import heapq

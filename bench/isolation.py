@@ -4,8 +4,6 @@ They start their own clusters and stores. The caller's variables, or a `./data` 
 their commands to another cluster, which may be in production.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -13,8 +13,6 @@ copied, and the longest steps on a controller's event loop. The exit status is 1
 Each size takes some minutes. Without the shortcuts of `tests/sim/large/sizes.py`, the larger one takes hours.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

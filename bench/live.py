@@ -3,8 +3,6 @@
 It is in `bench/` and not in `tests/`, because both use it and no benchmark imports a test.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

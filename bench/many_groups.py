@@ -8,8 +8,6 @@ The first cluster splits its shards at 4 MiB (`scaled_server.py`).
 The exit status is 1 if a key differs, or if a group has got no keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

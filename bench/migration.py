@@ -18,8 +18,6 @@ about 40 s. Tables are merged only in a group that has hundreds of them, so use 
 cost. The scrub is off, because its cost depends on the time that passes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -3,8 +3,6 @@
 `Model` is a cluster without processes, whose nodes and groups carry out each plan before the next round.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from statistics import median

@@ -5,8 +5,6 @@ that completed while load was being offered. The load generator shares the cores
 shows how much each used. The chart `build/overload.svg` shows the goodput and the 99th percentile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from html import escape
 from math import ceil, log10

@@ -8,8 +8,6 @@ Only the clerk's most basic calls are used, which every revision has.
     out  a line of JSON: operations per second, median latency in ms, server and clerk CPU in µs per operation
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -8,8 +8,6 @@ work on the machine only ever adds to it, so its 20th percentile over the rounds
 `--guard PERCENT` fails if that has grown by more for any load.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -8,8 +8,6 @@ are means, which include the work of timers. The first two do not depend on the 
 `MAX_CALLS` calls, or over 2 % more calls or bytecodes than REVISION.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

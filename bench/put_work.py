@@ -11,8 +11,6 @@ servers use uvloop, which has no bytecode. A generator or a coroutine is one cal
     out  a line of JSON: {unit: {role: {function: mean count per put}}}
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -8,8 +8,6 @@ idle      The time from `put` until an idle worker has the job, and the CPU time
 Each uses payloads of 100 bytes, and one group of three durable replicas, or of one for `growth`.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import time

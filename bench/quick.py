@@ -1,7 +1,5 @@
 """`make bench`: a fresh cluster of 2 groups on loopback, and `shardkv bench` with 1, 64 and 1,000 callers."""
 
-from __future__ import annotations
-
 from bench.command import Command
 from bench.live import LiveCluster
 

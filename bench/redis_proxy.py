@@ -4,8 +4,6 @@ bench.redis_proxy`.
 It needs `redis-server` and `redis-benchmark`. Every system syncs each write to disk before it replies.
 """
 
-from __future__ import annotations
-
 import csv
 import shutil
 import socket

@@ -15,8 +15,6 @@
     twenty    `millions` with 20 million keys; it needs 40 GB of disk, and runs only if named
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -9,8 +9,6 @@ The rate of one group is the mean of all groups, each loaded alone. A single run
 little CPU, one flush of the storage engine takes a large part of it, and that would inflate every ratio.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 These values are not settings of the product, so `serve` replaces them before it runs the `shardkv` command.
 """
 
-from __future__ import annotations
-
 import runpy
 from dataclasses import replace
 from typing import Any

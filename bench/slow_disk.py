@@ -3,8 +3,6 @@
 As on such a volume, any number of reads may wait at once. Unlike there, the page cache hides no read.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ fdatasync of the chosen replicas, while one caller puts. The table shows the med
 the first 15 s, and when the last put of over 50 ms ended. It needs etcd, strace and permission to trace.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -6,8 +6,6 @@ histograms, so a percentile is the upper bound of its bucket. The exit status is
 snapshot or a transfer fails, or the p99 of the barriers exceeds its target.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

@@ -5,8 +5,6 @@ an SDK that batches the spans and then drops them. The three alternate in each r
 the untraced calls of its round. The figures are medians, and count all threads of the caller's process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

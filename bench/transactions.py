@@ -4,8 +4,6 @@ A transaction compares two values of 256 B and writes two. With one group, all f
 with two groups, half of them lie in each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -8,8 +8,6 @@ clerk is created. Invalid settings raise ValueError or TypeError, whose messages
 secret.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -40,8 +40,6 @@ OutcomeUnknown. docs/client.md explains timeouts and cancelled calls. DeadlineEx
 and Unavailable a ConnectionError, for code that catches Python's own errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The part of `internal.py` that every command needs. It is apart because it imports no feature."""
 
-from __future__ import annotations
-
 from shardkv.client._sync.driver import Driver
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.interface import Dialer

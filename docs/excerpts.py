@@ -10,8 +10,6 @@ The symbol is a function, a class, a member of a class or a constant. `from` and
 selects the first line that contains its text. Without a symbol, they select from the whole file.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import textwrap

@@ -5,8 +5,6 @@ It also refreshes the excerpts in the tour (`excerpts.py`).
     python docs/generate.py --check    # Lists the stale pages, as `make lint` does.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator

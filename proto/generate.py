@@ -2,8 +2,6 @@
 stale.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import re

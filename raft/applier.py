@@ -11,8 +11,6 @@ A slow sync commits seconds' worth of writes at once. Applying them in one run c
 timeout, so the length of a run is also limited by the CPU time that the recent ones have taken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

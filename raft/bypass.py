@@ -16,8 +16,6 @@ leader announces its first large batch of each term and stream with a heartbeat.
     the same stream, as the bypass          leader -> follower    heartbeats
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

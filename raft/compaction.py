@@ -7,8 +7,6 @@ A follower that is a little behind gets its entries from memory. For one that is
 unreachable, the entries go to the backlog on disk (`catch_up/backlog.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from math import inf

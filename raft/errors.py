@@ -20,8 +20,6 @@ StorageError
 └── WrongDirectory    The directory belongs to another replica or cluster.
 """
 
-from __future__ import annotations
-
 from math import ceil
 
 from shardkv.wire.calls import busy_text

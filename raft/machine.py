@@ -9,8 +9,6 @@ the state is rebuilt from the last state file and the log. The checksum covers i
 replica's acknowledgements and votes depend on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ an acknowledgement or an entry. The number follows the sender's address in the b
 never dial that address, so those that do not expect a number ignore it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.raft.protocol.messages import NodeId

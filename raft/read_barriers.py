@@ -1,7 +1,5 @@
 """The read barriers that wait at one replica (`Replica.read_barrier`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

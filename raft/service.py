@@ -1,7 +1,5 @@
 """RPC handling that groups and controllers share: Raft errors, membership changes and leadership transfer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Mapping, Set
 from typing import Any

@@ -7,8 +7,6 @@ The one real difference, how a call reaches the clerk's core, is in `client/_asy
 `client/_sync/driver.py`. For `ShardAdmin`, it is in `shardkv/admin/api/drivers.py`.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys
@@ -67,7 +65,7 @@ def as_blocking(text: str) -> str:
 def made_from(source: str) -> str:
     text = as_blocking((ROOT / source).read_text())
     notice = f"\nGENERATED from `{source}` by `scripts/unasync.py`: edit that file, not this one.\n"
-    text = text.replace('"""\n\nfrom __future__', f'{notice}"""\n\nfrom __future__', 1)
+    text = text.replace('"""\n\n', f'{notice}"""\n\n', 1)  # The first match ends the module's docstring.
     for command in (
         ["check", "--fix", "--select=I,F401,UP028,C416", "--unsafe-fixes", "--quiet"],
         ["format", "--quiet"],

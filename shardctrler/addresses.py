@@ -4,8 +4,6 @@ Controllers can be replaced by others at new addresses. All controller clients o
 an update that one of them receives applies to all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import overload
 

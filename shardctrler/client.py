@@ -9,8 +9,6 @@ Timeouts are stall timeouts (`wire/rpc/attempts.py`), unless a call is *firm*. O
 with a short timeout would never get a large shard map over a narrow link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Converts the shard map to protobuf and back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain

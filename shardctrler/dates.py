@@ -8,8 +8,6 @@ stamp of each entry.
 Earlier entries must keep their effect, so this applies only to requests with `dated_by_wall_clock`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.raft.protocol.messages import Index

@@ -1,7 +1,5 @@
 """Runs a change of the map on a copy of it, to show what it would do. Nothing enters the log."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 

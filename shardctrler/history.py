@@ -3,8 +3,6 @@
 The n-th change produces configuration n. Whatever reads the whole history does so in steps.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """What a controller needs from the process that hosts it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Long polls: calls to a controller that wait until something has changed, or until their time is up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ which group was meant whenever a group number joined the map (`Claims`). Client 
 rejection as its reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

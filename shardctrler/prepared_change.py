@@ -4,8 +4,6 @@ A log entry is applied in one step. So the costly work on its moves is done befo
 of the map. This is only a cache: an entry has the same effect without it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The codes appear in `AdminReply.refusal` and in the JSON output of commands, so 
 newer server may send a code that a client does not have, so clients treat codes as plain strings.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

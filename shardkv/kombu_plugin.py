@@ -5,8 +5,6 @@ entry points for serializers before Celery opens any connection, so `pyproject.t
 Every program that uses kombu therefore imports it. It must stay cheap, and must not import Celery.
 """
 
-from __future__ import annotations
-
 from kombu.transport import TRANSPORT_ALIASES
 
 TRANSPORT_ALIASES.setdefault("shardkv", "shardkv.celery:Transport")

@@ -4,8 +4,6 @@ A shard is *settled* if it is served, and no change of it is pending. A leader's
 shards, and a few of the largest settled ones. A follower's lists none. `ReplicaStatus.brief` sums up the rest.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection
 

@@ -10,8 +10,6 @@ their types. `ReplicaStatus`, near the end, is the whole reply. The classes befo
 # Mutable defaults are safe here, because a `Document`'s values are replaced and never changed.
 # ruff: noqa: RUF012
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Annotated
 

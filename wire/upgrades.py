@@ -1,7 +1,5 @@
 """Error messages for a feature that is used during a rolling upgrade, before all servers support it."""
 
-from __future__ import annotations
-
 import re
 
 UPGRADE_FIRST = "upgrade all servers first"

@@ -4,8 +4,6 @@ The steps are measured in CPU time. The clients need an otherwise idle machine. 
 them fails, or if they cause an election.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import tempfile

@@ -4,8 +4,6 @@ Each has its own connections and its own user, and makes the calls with which a 
 the map without storing or decoding it, because one process cannot do that for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import shutil

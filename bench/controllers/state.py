@@ -1,7 +1,5 @@
 """The state of the controllers of a large cluster with a long history."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 from typing import Any

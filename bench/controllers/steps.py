@@ -1,7 +1,5 @@
 """The CPU time of each kind of work on a controller's event loop: its longest iteration, and the total."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

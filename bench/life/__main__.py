@@ -10,8 +10,6 @@ files are the peaks of any one process. The waits are those of another client, w
 With `--directory`, a failed or interrupted run keeps its data, and the same command continues at that step.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import shutil

@@ -4,8 +4,6 @@ The data is a sequence of numbered records. Each has a large, incompressible val
 key with a TTL. The digest is a sum of checksums, so a writer can update it without reading anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass

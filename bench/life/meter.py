@@ -1,7 +1,5 @@
 """Measures a step: the resources of its processes, from Linux's /proc, and the waits of a light client."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

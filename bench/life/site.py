@@ -3,8 +3,6 @@
 Unlike a `LiveCluster`, this cluster keeps its data after a failure, and its commands have no time limit.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The steps of a group's life. Each can be repeated after it has failed."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

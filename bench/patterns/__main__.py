@@ -7,8 +7,6 @@ three replicas. They take turns in each row of the table, which is printed as it
 rate with fewer callers. docs/performance.md describes the patterns.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import shutil

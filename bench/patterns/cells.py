@@ -1,7 +1,5 @@
 """What the benchmark measures, and what a measurement yields."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import product
 from typing import NamedTuple

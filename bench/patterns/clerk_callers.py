@@ -1,7 +1,5 @@
 """The patterns as an application writes them with the clerk."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, partial

@@ -5,8 +5,6 @@ calls have waited for long, so the warm-up lasts until every caller has ended a 
 to reach their timeout. A healthy cell therefore takes about a second, and only a slow one takes longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -4,8 +4,6 @@ A client library needs more CPU for a command than the server does. So this modu
 only finds where the replies end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The stores that the benchmark measures: a cluster of any revision, and a real Redis."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

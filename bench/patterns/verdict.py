@@ -5,8 +5,6 @@ fastest cell with fewer callers. A busy machine can halve any single measurement
 it recurs each time that the two are measured again, one directly after the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 

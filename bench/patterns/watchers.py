@@ -3,8 +3,6 @@
 Each watcher has its own clerk, and so its own long poll, as separate programs do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

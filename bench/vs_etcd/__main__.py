@@ -10,8 +10,6 @@ Three more tables compare shardkv with etcd: under load from many Python process
 a light load (`light_load.py`), and over gRPC, HTTP and the Redis proxy (`native_clients.py`).
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Runs three real nodes of another store on loopback, and the Go client that generates their load."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 The messages have only those fields of etcd's v3 API that the benchmark uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache

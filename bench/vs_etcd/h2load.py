@@ -4,8 +4,6 @@ h2load repeats one request body, and gRPC has the key in the body. So each conne
 with one key, and the load is not that of a single hot key. Each connection has one request in flight.
 """
 
-from __future__ import annotations
-
 import http.client
 import re
 import struct

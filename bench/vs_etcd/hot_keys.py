@@ -5,8 +5,6 @@ after the other. shardkv's workers are tasks that call `transact`. etcd's are th
 in a `Txn`, and retry at once, as its STM library does. Every group has three replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

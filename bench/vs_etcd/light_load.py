@@ -4,8 +4,6 @@ Both stores run with three replicas, and are measured in turns. shardkv's CPU in
 controllers. The caller uses `ShardClerk`, or calls etcd's leader through grpcio. Gets are linearizable.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Both stores run with three replicas, and are measured in turns. Every worker is 
 own. etcd's clients call the lock service of its leader, each with its own lease.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ both stores with three replicas and without TLS. Both sync each put on a majorit
 All requests go to the leader, except for those to shardkv's proxies, whose CPU counts as the servers'.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from base64 import b64encode

@@ -3,8 +3,6 @@
 The same loop drives etcd through grpcio, and shardkv through `ShardClerk` or a generated gRPC stub.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Each round starts both stores with three replicas, once without TLS and once wit
 has access control, and its clients log in. gRPC clients of both stores call the leader.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 One process has all connections, and each has one command in flight. Each command draws one of the keys.
 """
 
-from __future__ import annotations
-
 import csv
 import subprocess
 from collections.abc import Sequence

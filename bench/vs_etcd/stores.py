@@ -1,7 +1,5 @@
 """The stores that shardkv is compared with: how three nodes of each are started, and what each guarantees."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Formats the results of `make bench-vs-etcd` as tables of medians, with their range over the rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median

@@ -20,8 +20,6 @@ shardkv compacts a range up to 40 s after it has left. That may fall into any la
 `--pause 40`.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Sequence

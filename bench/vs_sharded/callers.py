@@ -1,7 +1,5 @@
 """A light, steady load on the moving range: as many puts as gets, each of which is checked."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

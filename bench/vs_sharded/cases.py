@@ -1,7 +1,5 @@
 """The data of the comparison: one range that moves between the groups 0 and 1, and its neighbours."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import shake_128

@@ -4,8 +4,6 @@ The collection is clustered by its key, which saves an index, and so a write for
 under a TTL index. See https://www.mongodb.com/docs/manual/core/clustered-collections/.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Measures one move of the range, and verifies the data afterwards."""
 
-from __future__ import annotations
-
 import time
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """shardkv with its default settings, except that it does not balance by itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextlib import closing

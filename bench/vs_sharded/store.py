@@ -1,7 +1,5 @@
 """What the comparison needs of a store: two groups of three replicas on loopback, and a way to move a range."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

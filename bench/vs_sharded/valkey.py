@@ -4,8 +4,6 @@ Valkey keeps all data in memory, and ends a move without waiting for the target'
 See https://valkey.io/topics/atomic-slot-migration/.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redis import Redis

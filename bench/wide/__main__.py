@@ -9,8 +9,6 @@ range over the rounds. The exit status is 1 if a job of the last revision fails.
 takes over 1.5 times as long as in the revision before it. docs/performance.md describes the jobs.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Where a store's interfaces listen."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, NamedTuple
 

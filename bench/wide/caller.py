@@ -4,8 +4,6 @@ A request is a JSON list. An empty one stores the table. A job, an interface and
 job, and the reply is its median time in seconds, or null if it has failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

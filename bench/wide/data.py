@@ -4,8 +4,6 @@ A key is an area's prefix and random hexadecimal digits. A value is a JSON objec
 about 40 %. All areas lie in the Redis proxy's database 0, so that every interface reads the same keys.
 """
 
-from __future__ import annotations
-
 import string
 from functools import cached_property
 from random import Random

@@ -3,8 +3,6 @@
 The jobs are coroutines for the sake of the async clerk. The other interfaces block the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

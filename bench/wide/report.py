@@ -1,7 +1,5 @@
 """Formats the times, and judges them. It starts no process, and reads no clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import geometric_mean, median
 from typing import NamedTuple

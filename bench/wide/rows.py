@@ -1,7 +1,5 @@
 """The rows of the table: which jobs there are, through which interfaces, and what each is compared with."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

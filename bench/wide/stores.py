@@ -1,7 +1,5 @@
 """The stores that the benchmark measures: a cluster of any revision, and etcd. Each has its caller process."""
 
-from __future__ import annotations
-
 import json
 import select
 import subprocess

@@ -3,8 +3,6 @@
 All adapters take whole keys and values as bytes. A method that reads a range returns the number of its items.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """The adapters for the commands `shardkv` and `etcdctl`. Their times include the start of the process."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The adapter for etcd, which calls its leader. Each job takes the fewest calls that etcd's defaults allow."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

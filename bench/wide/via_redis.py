@@ -1,7 +1,5 @@
 """The adapter for the Redis proxy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import redis

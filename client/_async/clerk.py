@@ -16,8 +16,6 @@ routes it to the Raft group that has the key, batches it with other operations f
 errors, timeouts and cancelled calls.
 """
 
-from __future__ import annotations
-
 from shardkv.client._async.driver import AsyncDriver
 from shardkv.client._async.keys import *  # noqa: F403  This only keeps old imports, such as `AsyncBatch`, working.
 from shardkv.client._async.keys import AsyncKeys

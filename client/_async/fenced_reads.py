@@ -1,7 +1,5 @@
 """Reads and validations under read fences (`client/txn/read_fences.py`), for the calls of `transactions.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial

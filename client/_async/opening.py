@@ -1,7 +1,5 @@
 """A result that can be awaited or entered with `async with`, like that of aiohttp's `session.get`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Protocol
 

@@ -9,8 +9,6 @@ This module checks the arguments, and builds the transactions that include the p
 else runs on the event loop of the clerk's core (`client/queues/`).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial

@@ -4,8 +4,6 @@ They use no feature, so this part is a working clerk by itself. Commands such as
 part, because importing the others would take most of their time. Keep its imports few.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import overload

@@ -4,8 +4,6 @@ It reads the history into a plan, checks that nothing is missing or in the way, 
 keys page by page. The plan and the rules are in `client/undo/`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -18,8 +18,6 @@ errors, timeouts and cancelled calls.
 GENERATED from `client/_async/clerk.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
-from __future__ import annotations
-
 from shardkv.client._sync.driver import Driver
 from shardkv.client._sync.keys import *  # noqa: F403  This only keeps old imports, such as `Batch`, working.
 from shardkv.client._sync.keys import Keys

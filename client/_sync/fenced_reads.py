@@ -2,8 +2,6 @@
 GENERATED from `client/_async/fenced_reads.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

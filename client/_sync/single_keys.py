@@ -6,8 +6,6 @@ part, because importing the others would take most of their time. Keep its impor
 GENERATED from `client/_async/single_keys.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import overload

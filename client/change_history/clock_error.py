@@ -1,7 +1,5 @@
 """Measures this machine's clock against the cluster time, so that "15 minutes ago" needs no correct clock."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

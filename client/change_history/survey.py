@@ -30,8 +30,6 @@ A *gid* is a group's id. A *configuration* is a numbered version of the shard ma
 *epoch* of a migration (in which it began), and the *first join* of a group (in which it was first added).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field

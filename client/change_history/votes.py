@@ -10,8 +10,6 @@ Only the latest votes are remembered. If a page needs one that may be forgotten,
 whether a transaction is listed never depends on that limit, although its time may be that of an earlier vote.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 

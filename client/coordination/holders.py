@@ -15,8 +15,6 @@ whoever calls them:
 Only the event loop of the clerk's core changes this state. Other threads read copies of its lists.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -14,8 +14,6 @@ An operation is one read, write or transaction. Watches, locks and read snapshot
 which bypass these parts. The subclass in `extended_core.py` adds them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence

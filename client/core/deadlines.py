@@ -1,7 +1,5 @@
 """Deadlines: a periodic sweep times out a clerk's overdue operations, so that none needs a timer of its own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -5,8 +5,6 @@ knows. So ordinary calls cost nothing, and a raised limit takes effect without a
 their limits in any case, including lowered ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import astuple

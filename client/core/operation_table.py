@@ -6,8 +6,6 @@ sequence number instead. Whichever of the two arrives first decides the outcome,
 send later writes to the key. It gives up only when the servers would reject the write as too old.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Container
 

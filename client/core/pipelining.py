@@ -3,8 +3,6 @@
 `load` keeps several such batches in flight (`internal.py::start_batch`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

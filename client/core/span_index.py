@@ -1,7 +1,5 @@
 """An index of key ranges, which finds the items that touch a range without looking at all the others."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 
 from shardkv.shardctrler.shard_map import inside

@@ -5,8 +5,6 @@ Unlike an informer's store, it shows the conditional writes that are made throug
 a lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

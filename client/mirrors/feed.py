@@ -12,8 +12,6 @@ Only the clerk's event loop changes the dict. Readers on other threads take no l
 that loop nor a forked child.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -22,8 +22,6 @@ A write is never ahead if it may rest on a change that the mirror does not show,
 of a transaction. It shows when the watch delivers it, and its caller waits for that.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Codecs: how a namespace serializes its values."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, NoReturn, Protocol, TypeVar, runtime_checkable
 

@@ -5,8 +5,6 @@ values differ, but never that they hold the same data. Only the `==` of the stan
 only for values that contain no others.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict, UserList, deque
 from collections.abc import Callable, Iterator, Mapping, Set

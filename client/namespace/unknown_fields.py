@@ -13,8 +13,6 @@ before it writes, so the value alone cannot show that. A partial read is therefo
 Merging the unknown fields into the new value would be a guess, as for a list whose items have changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Calls that pass over a whole queue: counting its jobs, and purging it. They run on the core's event loop."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.client.core.requests import SCAN_PAGE_PAIRS

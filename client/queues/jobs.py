@@ -1,7 +1,5 @@
 """`Job` and `BuriedJob`: what a program gets from a queue. The blocking and the async clerk share them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import cached_property
 from typing import Any, Generic

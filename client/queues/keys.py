@@ -14,8 +14,6 @@ begins with another's. The name needs no escaping, and a user's prefixes apply t
 Servers recognize claims and stamps by this form, to accept them on low disks (`server/writes/low_space.py`).
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 from random import Random

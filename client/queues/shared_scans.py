@@ -4,8 +4,6 @@ With a scan each, every call would have to pass the jobs that the others have pi
 the square of their number.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from copy import copy

@@ -12,8 +12,6 @@ The leader drops a worker that does not confirm its turn for a second, so a dead
 that long. Safety never depends on the line: any worker may take a job at any time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A coroutine does nothing until it is awaited, so a forgotten `await` would let t
 without the write. If the write cannot be added at once, the builder refuses to commit until the call has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial, wraps

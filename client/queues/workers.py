@@ -4,8 +4,6 @@ A worker (`worker.py`) belongs to one `ClerkCore`, the part of a clerk that runs
 use in a forked child, or after that loop has ended, so the next call creates another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Counts the keys of a range in rounds, each with one request to each of several groups. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice

@@ -5,8 +5,6 @@ clerk *probes* the shards ahead concurrently, each with a scan for one key. A pr
 that shard's page. Nothing else is kept, so a program still sees what it writes ahead of its own scan.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence

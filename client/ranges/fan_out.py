@@ -4,8 +4,6 @@ The shard map is only a hint here. The pieces are key ranges that tile the whole
 server reports its end. So no key is missed or read twice, however the shards move, split or merge meanwhile.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ ends inside a subtree, the next one begins behind that subtree. Each page is at 
 long as the results of the previous one, so the cost follows the number of results, and not the number of keys.
 """
 
-from __future__ import annotations
-
 from shardkv.client.core.requests import SCAN_PAGE_PAIRS, Key, Request, check_limit, to_bytes
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, after_prefix

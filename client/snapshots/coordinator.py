@@ -16,8 +16,6 @@ prepared transaction writes there. Callers never share an attempt, but barriers 
 share one pause of the writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing, suppress

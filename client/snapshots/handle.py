@@ -3,8 +3,6 @@
 It can be encoded as an opaque token. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import base64
 import struct
 from bisect import bisect_right

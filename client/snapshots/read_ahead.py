@@ -1,7 +1,5 @@
 """Reads a range of a snapshot one page ahead, so that a replica works while the caller consumes a page."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -11,8 +11,6 @@ A pool's thread may open a block for one request, and then serve another. So the
 a thread is still inside the block (`client/coordination/reentry.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The local locks by which a clerk's callers take turns at the keys on which their transactions conflict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from weakref import WeakValueDictionary
 

@@ -1,7 +1,5 @@
 """How `transactional` passes the transaction to a function or a method."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Handles the exceptions that interrupt a transaction from outside, such as those of a signal handler."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.client.core.commit.turns import Reservation

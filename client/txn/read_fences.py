@@ -14,8 +14,6 @@ Only leaders serve read fences, and only for shards that stay in place. If a fen
 validates its reads by `buffer.py::ReadValidation`. Those ordinary reads also report any error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import defaultdict

@@ -5,8 +5,6 @@ overlapping pages are merged as they are read, and the commit cuts the result in
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -6,8 +6,6 @@ one of the keys, the batch has no result, and each reader goes on alone. So it d
 readers keeps failing, because a key that only one of them needs may be locked for long.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

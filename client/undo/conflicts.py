@@ -9,8 +9,6 @@ their unit (`plan.py`) needs a write, which would revert a part of a transaction
 - A key of a transaction that may also have written keys outside the range.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from enum import Enum
 

@@ -7,8 +7,6 @@ The change log is dated with the cluster time. So the end of the period and the 
 too, and a wrong clock on the caller's machine neither misses a recent mistake nor expires a key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ A change of only the TTL has no values. If it comes first, it supplies the earli
 the earlier value. Without such a write, the key still has that value.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What `undo` reports: an outcome for each key, and their summary."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum

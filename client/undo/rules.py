@@ -9,8 +9,6 @@ Each write depends on the version that was read, so it never replaces a concurre
 in its earlier state is left alone, so a repetition continues where an interrupted run has stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Events wait in a queue, and a call removes one only in its last step. So a call 
 is interrupted loses nothing. Both classes implement the generator protocol, on which programs rely.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time

@@ -7,8 +7,6 @@ The loop refers to the feed but never to the program's object, so dropping that 
 no locks, which a fork or a signal could leave locked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress

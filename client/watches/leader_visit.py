@@ -5,8 +5,6 @@ by one then *visits* the leader. It returns for good if the leader has many watc
 if changes come in bulk.
 """
 
-from __future__ import annotations
-
 BULK_CHANGES = 8  # With more changes in one reply, the leader's CPU time matters more than one message's delay.
 
 

@@ -3,8 +3,6 @@
 A watch outlasts any outage, so without these records a dead group would look like keys that do not change.
 """
 
-from __future__ import annotations
-
 from logging import Logger
 
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid

@@ -5,8 +5,6 @@ the poll, and turns the reply into the updates that successive polls of the whol
 The events, their order and their tokens are the same as with those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

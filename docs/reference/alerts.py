@@ -1,7 +1,5 @@
 """The alerts reference, from the rules that `shardkv monitoring alerts` prints."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

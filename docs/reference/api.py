@@ -1,7 +1,5 @@
 """The API reference, from the signatures and docstrings of the client, its tracing and the test fixtures."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

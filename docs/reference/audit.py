@@ -1,7 +1,5 @@
 """The audit log reference, from the two tables in the docstring of the module that writes the log."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The command reference, from the help texts and the declarations of the options."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The gRPC reference, from the comments of the .proto files."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import textwrap

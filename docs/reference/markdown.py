@@ -1,7 +1,5 @@
 """Writes Markdown. A page is a sequence of blocks, which blank lines separate."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence

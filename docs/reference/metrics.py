@@ -4,8 +4,6 @@ A scrape would not do, because many metrics exist only in certain states. So thi
 which a metric's name, help text and labels must be literals. Otherwise it raises ValueError.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections import defaultdict

@@ -18,8 +18,6 @@ corrupt file costs a snapshot, or sends a reader to another replica. A replica d
 starts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_right

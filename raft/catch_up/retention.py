@@ -6,8 +6,6 @@ PostgreSQL, a lease expires unless it is renewed, so a reader that has gone leav
 live only in one replica's memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from dataclasses import dataclass

@@ -17,8 +17,6 @@ have different bytes. The receiver accepts one stream at a time, the newest:
     same term, old ID    Its chunks are dropped. They were delayed, and their sender has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -6,8 +6,6 @@ The checksum covers every byte, including the header. Otherwise one flipped bit,
 file, could make a follower acknowledge entries that it does not have.
 """
 
-from __future__ import annotations
-
 import struct
 from io import BytesIO
 

@@ -7,8 +7,6 @@ If the newest event is not repaired yet, the next start quarantines the corrupt 
 state machine (`repair.py`). Older events are kept for operators, and `shardkv admin damage` shows them.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field, replace
 

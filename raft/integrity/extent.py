@@ -19,8 +19,6 @@ Up to 0.17, the file had only the newest segment's name. Those releases compare 
 the segments, which still gives the right result, because a space sorts before the dot of ".log".
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

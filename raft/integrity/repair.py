@@ -19,8 +19,6 @@ raises an error for it, and the replica must be replaced by a membership change.
 planner does that (`shardctrler/nodes/verdicts.py`).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from random import Random

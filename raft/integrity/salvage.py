@@ -5,8 +5,6 @@ earlier entries, so two runs cannot be joined. Salvage keeps the most up-to-date
 machine. The result may lack votes and acknowledged entries, so it must never serve an ordinary member.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 from typing import NamedTuple

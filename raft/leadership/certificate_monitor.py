@@ -8,8 +8,6 @@ running clients could not connect to their successors. But the replicas' clocks 
 take time. So a replica reports itself as closed to clients somewhat early, and gives way only at the expiry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -5,8 +5,6 @@ transfer (thesis §3.10), which interrupts writes briefly. If that replica soon 
 further attempts back off exponentially.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

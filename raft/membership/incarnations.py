@@ -29,8 +29,6 @@ intact replica.
 An incarnation of 0 disables these checks, as in tests of the core.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace

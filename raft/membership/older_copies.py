@@ -19,8 +19,6 @@ sends it the missing entries (`protocol/progress.py`). A copy goes undetected if
 replicas know of.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from shardkv.raft.protocol.core import Raft

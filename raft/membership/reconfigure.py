@@ -5,8 +5,6 @@ Every step is a log entry. So a change may be interrupted anywhere, and any lead
 starts the leadership transfers (thesis §3.10) that a removal, a shutdown or an operator requires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Set

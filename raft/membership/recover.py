@@ -11,8 +11,6 @@ they are added again (`incarnations.py`). Replicas that cannot reach this group 
 them from starting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Polls a replica's free disk space. `protocol/space.py` has the rules for a disk that fills up."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The leader's linearizable view of its group: the members, and which of them it reaches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass

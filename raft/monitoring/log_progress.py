@@ -1,7 +1,5 @@
 """The delay that followers add to a commit, for admission control (`shardkv/server/writes/`)."""
 
-from __future__ import annotations
-
 from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.replica import Replica

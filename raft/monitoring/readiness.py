@@ -6,8 +6,6 @@ of all groups unready, and block every drain. Only a check that finds the replic
 state resets the latch.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.raft.errors import RaftError, Stopped

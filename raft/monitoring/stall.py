@@ -5,8 +5,6 @@ not fit. The detector checks only the symptom: the follower has waited too long 
 read index.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from shardkv.raft.protocol.messages import Index

@@ -1,7 +1,5 @@
 """Describes a replica for `admin status` and for the metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ sent itself, and the core acknowledges only what it has been given and has made 
 can cost only disk space or availability.
 """
 
-from __future__ import annotations
-
 from shardkv.raft.protocol.log import Log
 from shardkv.raft.protocol.messages import AppendEntries, Entry, Index, Term
 

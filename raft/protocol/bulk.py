@@ -14,8 +14,6 @@ excused on any link. A handover would only interrupt them, and unlike a client's
 The module is pure. All times are seconds on one monotonic clock.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 HEALTHY_BYTES_PER_SECOND = 250_000  # The narrowest healthy uplink has 2 Mbit/s.

@@ -13,8 +13,6 @@ clock. Sessions and shard migrations do not need two groups to have the same tim
 Each entry also carries the wall time, which is kept by other rules (`raft/machine.py::Stamp`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 # A client counts only this fraction of the elapsed time, since its clock may run faster than the group's.

@@ -11,8 +11,6 @@ leading, because it may be the only one that can win an election. A replica that
 campaigns after the others (`elections.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import NamedTuple
 

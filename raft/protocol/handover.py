@@ -1,7 +1,5 @@
 """The reasons for which a slow leader gives way (`pace.py`), as logs, statuses and metrics name them."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -12,8 +12,6 @@ defence is that truncation lowers the end index of every write in flight, so tha
 as durable.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ effect when it is appended, and is undone if it is truncated. The state machine 
 that it has applied, so that it survives log compaction, and includes it in snapshots.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace

@@ -15,8 +15,6 @@ log is the wrong one, we follow no leader, and so serve no linearizable read.
 This replica's own invariants are assertions in the other modules. If one of those fails, the replica stops.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from shardkv.raft.errors import PeerFault

@@ -13,8 +13,6 @@ Each acknowledgement carries that to `on_reply`. The leader times the link separ
 - Operators learn of it from the statuses of all replicas (`shardkv/observe/symptoms/slow_parts.py`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from shardkv.raft.protocol.messages import AppendReply, Index

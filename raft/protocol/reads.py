@@ -21,8 +21,6 @@ replica can win an election, because the confirming replicas promise not to vote
 (`state.py::LeasePromise`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shardkv.raft.errors import Busy, NotLeader

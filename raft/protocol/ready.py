@@ -5,8 +5,6 @@ messages that must wait for the disk (etcd's `msgsAfterAppend`) are inside the `
 them too early by accident. The `Outbox` decides for each message whether it must wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

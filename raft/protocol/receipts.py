@@ -18,8 +18,6 @@ Liveness. Leadership lasts only while bytes arrive *and* the leader still answer
   wait for the answer. They do not restart it at all once the connection to the leader has broken.
 """
 
-from __future__ import annotations
-
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope, NodeId, Term
 from shardkv.raft.protocol.state import Leader, RaftState
 

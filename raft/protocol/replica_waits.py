@@ -7,8 +7,6 @@ handover of a slow leader (`pace.py`), admission control (`shardkv/server/writes
 The module is pure. All times are seconds on one monotonic clock.
 """
 
-from __future__ import annotations
-
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.protocol.state import Leader, RaftState
 from shardkv.raft.protocol.waits import StandingWait, Wait

@@ -12,8 +12,6 @@ program suddenly fills the disk, an append may still fail, which stops the repli
 `raft/monitoring/disk_monitor.py` measures the free space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from enum import IntEnum

@@ -12,8 +12,6 @@ A *sample* is the duration of one wait. For example, a `Wait` whose samples last
 The module is pure. All times are seconds on one monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

@@ -8,8 +8,6 @@ So while a quiet group has sessions, its leader logs commands that do nothing bu
 has really passed arrives in such steps. A real jump is still a single step, and still postpones expiry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

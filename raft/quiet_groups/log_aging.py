@@ -12,8 +12,6 @@ there at the previous check. So a busy log, which is compacted between two check
 Entries that a reader still needs stay in the log, because a restart would delete them from the backlog.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.raft.protocol.log import Log, payload_bytes

@@ -6,8 +6,6 @@ has a `Timer`: idle sessions (`idle_sessions.py`), and in a group also TTLs and 
 No timer runs while the leader's disk is FULL. A failed append would stop the replica, and end its reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Protocol

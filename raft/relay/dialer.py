@@ -5,8 +5,6 @@ route. So a healthy cluster sends no probes, and a call to a process that is dow
 dialer. The direct link is still dialled for each call, and takes over as soon as it works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Coroutine, Sequence

@@ -3,8 +3,6 @@
 The body of a successful reply is the callee's whole reply. Any other reply means that the route has failed.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The handlers with which a replica passes on the calls of others."""
 
-from __future__ import annotations
-
 from shardkv.raft.relay.request import FORWARD, RELAYED_CALLS, RelayedCall
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.wire.calls import Code, Handler, Unreachable, ok_reply, reject

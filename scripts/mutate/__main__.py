@@ -1,7 +1,5 @@
 """Plants a seeded sample of small bugs in the source, and reports those that no test finds."""
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import os

@@ -3,8 +3,6 @@
 This module is also the pytest plugin that records the flags of `probes.py` after each test.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pickle

@@ -5,8 +5,6 @@ exit), or removes a statement that changes state. Messages, logging, assertions,
 generated code are left alone.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ was taken. Thousands of tests reach a hot line, but often only a few trigger its
 Each source file has a block of flags: one that any of its functions sets, and then two for each mutant.
 """
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Starting pytest takes longer than most tests. So one pytest process, in which th
 the tests once. Each *trial* is a fork of it that swaps in the mutant's code, and runs tests until one fails.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import multiprocessing

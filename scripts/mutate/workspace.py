@@ -1,7 +1,5 @@
 """The copy of the checkout in which the tests run, and the compiled code that replaces its modules."""
 
-from __future__ import annotations
-
 import ast
 import marshal
 import os

@@ -15,8 +15,6 @@ The accounts also list the revocations. Most name one certificate. The others wi
 certificates that a removed user had (`withdrawals.py`). That list only grows, so its copies are united.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum

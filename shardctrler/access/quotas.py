@@ -8,8 +8,6 @@ Every process enforces the limits separately (`shardkv/access/quotas.py`). Admin
 that they can always change quotas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 

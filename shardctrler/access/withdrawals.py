@@ -5,8 +5,6 @@ the change is, also after a recovery or a restore. The leader renews a recorded 
 it (`shardkv/process/cluster_wide/lingering_access.py`).
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from hashlib import blake2b

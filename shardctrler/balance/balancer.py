@@ -8,8 +8,6 @@ of the map ends the chain. Their migrations run concurrently. In the mode `dry-r
 reported, and none is proposed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

@@ -13,8 +13,6 @@ They are all lifted when an operator redistributes the shards, because shards th
 have to return to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from dataclasses import replace
 

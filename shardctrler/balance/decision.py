@@ -1,7 +1,5 @@
 """The input and the output of the balancer's rules (`rules.py`). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar

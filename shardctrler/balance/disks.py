@@ -5,8 +5,6 @@ the used space divided by what may be used before it rejects writes. A group's s
 replica. So groups that share their fullest disk have equal shares, and no move between them looks like a gain.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ They are not cut to equal loads, because all would then have the same colour. To
 the prefix that has nearly all of its load becomes a row of its own.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

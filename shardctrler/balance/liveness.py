@@ -27,8 +27,6 @@ still takes part. The same holds for a migration that is queued behind such a on
 shard again. Shards with a pending change are left alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 

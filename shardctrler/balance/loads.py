@@ -4,8 +4,6 @@ The controllers' leader keeps them in memory. They are bounded, because only the
 per-shard statistics. A new leader starts with none, and decides nothing until it has enough reports.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace

@@ -13,8 +13,6 @@ controllers enforces the same limits. Moves that an operator or a join has start
 hours, and must not keep a full disk from being relieved.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 

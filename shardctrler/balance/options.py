@@ -5,8 +5,6 @@ period that one load report of a group covers.
 Some messages, docs/balancing.md and the help of `admin auto` state these values in words.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -15,8 +15,6 @@ A single slow sync, a short compaction or a migration does not make a group very
 the limits for a group's writes rise with the RTT between its replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The balancer's rules that spread data over the groups: *full*, *tail* and *size* in `rules.py`. Pure."""
 
-from __future__ import annotations
-
 from shardkv.shardctrler.balance.decision import BalanceOperation, Steps
 from shardkv.shardctrler.balance.loads import ShardLoad
 from shardkv.shardctrler.balance.options import OPTIONS

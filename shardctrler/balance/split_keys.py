@@ -19,8 +19,6 @@ and do not span it. Otherwise the split leaves an empty shard, which every scan 
    helps only until the consumers have caught up with it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ a shard that an operator has moved is pinned to its group, and a boundary that a
 merged away.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -14,8 +14,6 @@ the shard has arrived and is not leaving. A group that reports no migration at a
 stays true until the map changes, and then the state machine rejects the operation.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property

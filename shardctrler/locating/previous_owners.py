@@ -6,8 +6,6 @@ begin small, because an unfinished move is usually recent. Moves are matched by 
 merges need no handling.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

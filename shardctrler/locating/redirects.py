@@ -10,8 +10,6 @@ chain cannot advance, and clerks find the shard only by a search (`shard_search.
 leaves that shard alone if it can. Otherwise the request is rejected.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from shardkv.shardctrler import shardctrler_pb2 as pb

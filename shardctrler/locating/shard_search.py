@@ -10,8 +10,6 @@ owner that has handed the shards over is not asked again. Every other candidate 
 so that repeated calls never delay the first call to a further one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

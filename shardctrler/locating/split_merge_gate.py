@@ -17,8 +17,6 @@ The same wait makes a merge that names both shards exact: no other change can co
 log entry. So an interrupted request that is still waiting here, and its repetition, merge only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.raft.errors import Busy

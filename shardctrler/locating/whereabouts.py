@@ -4,8 +4,6 @@ The result is a hint, because a migration may end at any moment. No decision tha
 groups serve a shard, since the groups themselves decide each migration (`shardkv/state/ownership.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -11,8 +11,6 @@ quorum has reported a committed membership:
 A new replica that is abandoned because of its node is KEPT as a probe, which still runs (`verdicts.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ A heartbeat shows only that a node can call. A firewall, a one-way partition or 
 others from calling it. The calls are ones that every release serves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The calls of `shardkv admin node`. All raise AccessDenied, BadQuery and ControllerUnavailable."""
 
-from __future__ import annotations
-
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import NO_CHANGES, AdminRefused, ControllerClient, ControllerUnavailable

@@ -7,8 +7,6 @@ An event of the history is replicated state, in which a new field would make old
 event's reason is a *record* in the fixed format that all releases store. Only this module writes and reads it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The timers that decide when a departed group is deleted. `retention.py` says whether it is needed. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@
 decommission obey it for each kind of domain of which the cluster has enough.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tracks the followers that lag: which of them make no progress, and which get a snapshot quickly. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from math import inf
 from typing import NamedTuple

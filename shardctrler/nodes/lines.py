@@ -4,8 +4,6 @@ A line is a text for people, with typed fields for programs. A `NodeList` has th
 and the fields in two lists of the same lengths.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Self
 

@@ -4,8 +4,6 @@ A group's report shows only the links of its leader. Followers exchange no messa
 them would go unnoticed until they must elect a new leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import combinations

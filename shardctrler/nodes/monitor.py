@@ -4,8 +4,6 @@ All times are readings of this leader's monotonic clock. A new leader begins wit
 continues the timers of the previous one (`timers.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

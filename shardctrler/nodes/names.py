@@ -4,8 +4,6 @@ A host may have several nodes, and an address may have had several disks, each w
 unreachable disk may be the real one, whose mount is late. So nothing here guesses which identity is meant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.shardctrler import nodes_pb2 as pb

@@ -1,7 +1,5 @@
 """The constants and tuning values of a cluster of nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 CONTROLLERS = 0  # The group number of the controllers.

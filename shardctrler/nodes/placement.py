@@ -5,8 +5,6 @@ space and a free port. Among the legal targets, the best one has the lowest shar
 include the pending changes, so that one round can plan several steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -45,8 +45,6 @@ improves one of these measures, and worsens none above it:
 3. More even nodes, as a lower sum of `load ** 2 / slots`. Every move for evenness improves this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ A problem is a text for people, with a kind for programs. A `NodeStatus` has the
 kinds in a list of the same length.
 """
 
-from __future__ import annotations
-
 from typing import Self
 
 from shardkv.shardctrler import nodes_pb2 as pb

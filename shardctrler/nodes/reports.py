@@ -1,7 +1,5 @@
 """Both ends of `raft.report`, by which the controllers' leader learns the members and the health of a group."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

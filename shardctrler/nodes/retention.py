@@ -1,7 +1,5 @@
 """Decides whether a group that has left the map is still needed, for the planner and for `status`. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the groups that have fewer voters than they should, as after a recovery."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass

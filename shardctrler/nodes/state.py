@@ -5,8 +5,6 @@ and the change is applied only to that version (compare-and-swap). So a deposed 
 plan. Stored messages are never modified: a change replaces them.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

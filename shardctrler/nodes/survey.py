@@ -15,8 +15,6 @@ format of a group's state that its release knows. A new replica may be:
     a probe     It was given up (KEPT) while blocking or too old, but still runs, to show when that ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from math import inf

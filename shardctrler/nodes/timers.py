@@ -11,8 +11,6 @@ They do not make a repair premature:
 - If all nodes stop, the timers are lost. So after a power failure, every machine has the full time to return.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from shardkv.shardctrler import nodes_pb2 as pb

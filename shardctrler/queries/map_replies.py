@@ -5,8 +5,6 @@ steps, and callers that may see the same share one reply. A caller that waits fo
 listener bounds the memory of those that are on their way (`wire/rpc/acceptor.py::MemoryBudget`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

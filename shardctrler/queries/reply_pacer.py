@@ -4,8 +4,6 @@ One change wakes all long polls at once, and one read barrier releases all queri
 reply in that iteration of the event loop, Raft's heartbeats would wait for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import NamedTuple

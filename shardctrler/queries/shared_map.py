@@ -4,8 +4,6 @@ A large map takes a tenth of a second to decode, and each copy lengthens every f
 replica cannot afford that for each of its gRPC users, or for each transaction that it recovers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -10,8 +10,6 @@ the user's prefixes (`KeyVisibility.pack`), whatever the client has sent. The we
 process of the cluster, and redacts the replies for its users in the same way.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

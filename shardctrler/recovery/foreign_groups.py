@@ -10,8 +10,6 @@ After `shardkv recover`, the history is the right one, but its last changes may 
 learned all of it is rejected too, because it may have learned more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ A group that has left the map keeps each shard until its target serves it. The c
 that happens. So a silent one may have been switched off long ago, or may have the only copy of a shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from shardkv.shardctrler import shardctrler_pb2 as pb

@@ -4,8 +4,6 @@ A script continues once the command succeeds. So it is not enough that the group
 other group may have keys, and none may still be finding out which keys it has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from shardkv.shardctrler import shardctrler_pb2 as pb

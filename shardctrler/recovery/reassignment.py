@@ -16,8 +16,6 @@ Among the groups that have replied, no two serve a key afterwards, and no write 
 `shardkv/state/reassignment.py` has the groups' part.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count, groupby, pairwise

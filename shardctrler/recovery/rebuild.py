@@ -15,8 +15,6 @@ lack changes that others have completed. Their holdings then contradict each oth
 reassigns those keys (`reassignment.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise

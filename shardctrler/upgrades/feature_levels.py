@@ -17,8 +17,6 @@ A level never falls. A replica that meets a level above its own stops with an er
 costs that replica until it is upgraded, but no data. Only 0.2 does not stop, and its state diverges.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -11,8 +11,6 @@ nothing, but its reply is recorded with the time of its log entry. The latest re
 All times are those of the controllers' replicated clock, which one wrong wall clock cannot move.
 """
 
-from __future__ import annotations
-
 from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionEntry
 from shardkv.shardctrler import shardctrler_pb2 as pb
 

@@ -4,8 +4,6 @@ Each replica of a group keeps a copy on its disk. So a replica that starts while
 can still check logins. A replica that has never had a copy accepts only processes of the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection

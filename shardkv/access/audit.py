@@ -67,8 +67,6 @@ bounded. If it is moved or deleted, the next line starts a new one. A separate t
 disk may hang. If a line cannot be written, the replica continues, and the next line carries the count.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

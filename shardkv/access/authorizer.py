@@ -8,8 +8,6 @@ The authorizer parses a payload only if it must: for users with key prefixes, an
 make only for its own group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial

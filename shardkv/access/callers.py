@@ -1,7 +1,5 @@
 """Authentication against the table of users: finds the user of a token, and of a caller."""
 
-from __future__ import annotations
-
 from shardkv.shardctrler.access.accounts import Accounts, User
 from shardkv.wire.security.auth import Caller, Login
 

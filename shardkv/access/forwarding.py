@@ -4,8 +4,6 @@ The callee trusts the replicas of its own group, and does not learn who has made
 forwards a call checks and rewrites it, as if it were the callee (`raft/relay/service.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv import shardkv_pb2 as pb

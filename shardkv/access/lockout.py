@@ -1,7 +1,5 @@
 """Keeps an admin from enabling access control while nobody could log in."""
 
-from __future__ import annotations
-
 from shardkv.access.callers import user_of
 from shardkv.access.payloads import parse
 from shardkv.shardctrler import shardctrler_pb2 as ctl

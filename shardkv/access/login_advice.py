@@ -1,7 +1,5 @@
 """Explains to a caller that is not logged in what its login lacks."""
 
-from __future__ import annotations
-
 from shardkv.access.callers import is_disabled, predates_removal
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import WRONG_LOGIN, Permission

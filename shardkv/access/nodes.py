@@ -2,8 +2,6 @@
 stolen key does not open the whole cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv import shardkv_pb2 as pb

@@ -1,7 +1,5 @@
 """What the authorizer needs to know about the payload of a stream call. The payload may be malformed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any

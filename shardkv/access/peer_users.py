@@ -6,8 +6,6 @@ takes away a permission succeeds only once a majority of the group, with its lea
 hears from a leader. So only a replica that is cut off from its group can miss the change without knowing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

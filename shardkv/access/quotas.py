@@ -7,8 +7,6 @@ transaction counts for each prefix that it touches, and a range for each that it
 but are never rejected. Rejected operations do not count. Without quotas, a frame costs almost nothing here.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

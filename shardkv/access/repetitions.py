@@ -8,8 +8,6 @@ A *routine* login is one by a process of the cluster, or a TLS handshake that us
 check. Its bucket is small. Any other login has a large bucket, so that each login of a person gets a line.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

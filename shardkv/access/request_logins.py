@@ -4,8 +4,6 @@ Such a client repeats its login with every request, and may use several logins o
 gets one line for each connection, user and outcome.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from shardkv.access.callers import user_of

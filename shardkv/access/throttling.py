@@ -1,7 +1,5 @@
 """Remembers whom the quotas of one process have throttled recently, for the status that admins get."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.wire.status import Throttling

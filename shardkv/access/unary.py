@@ -1,7 +1,5 @@
 """Describes a gRPC call in the terms of frames, so that the same rules authorize and charge both."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb

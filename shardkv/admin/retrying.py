@@ -1,7 +1,5 @@
 """Repeats an attempt until it succeeds. Commands that wait use this, and so does the archiver."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from shardkv.admin.errors import UNREACHABLE, Failed

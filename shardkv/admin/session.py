@@ -1,7 +1,5 @@
 """An administrator's connection to the controllers and, through the same dialer, to every replica."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Collects what `shardkv status` shows."""
 
-from __future__ import annotations
-
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.double_owners import add_double_owners

@@ -3,8 +3,6 @@
 Both bypass the gate of a recovered group, so they would use its outdated shards in place of their owner's.
 """
 
-from __future__ import annotations
-
 from shardkv.backup.manifest import BackupError
 from shardkv.observe.symptoms.replica_problems import ProblemKind, map_problems
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable

@@ -3,8 +3,6 @@
 The checks come before anything else is parsed, because a newer level may have other encodings.
 """
 
-from __future__ import annotations
-
 from shardkv.backup.manifest import NEWER_COMMAND_ADVICE, BackupError
 from shardkv.raft.machine import STAMP
 from shardkv.state import commands, layout

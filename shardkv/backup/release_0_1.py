@@ -9,8 +9,6 @@ choose it. If a majority of the replicas is present, that one has everything tha
 directories are not modified.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import shutil

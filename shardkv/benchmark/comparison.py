@@ -1,7 +1,5 @@
 """Reads the runs that `bench -o json` has saved, and compares them with the first one."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Plots saved runs side by side. Needs the extra `plot` (matplotlib)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ The callers of a blocking clerk are threads, and are measured the same way. They
 with the clerk's event loop, so an open loop exceeds their number only during a stall (`threads.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Explains why some groups got no operations in a run, or fewer than others."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping

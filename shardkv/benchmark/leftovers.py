@@ -4,8 +4,6 @@ The keys of most shapes end in the name, so all keys below the prefix are scanne
 has exactly a form that `workload.py` generates.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Plots throughput and latency over time, in total and by group. Needs the extra `plot` (matplotlib)."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Sequence
 from math import ceil, nan

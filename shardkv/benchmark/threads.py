@@ -5,8 +5,6 @@ to have stopped too. But thousands of running threads compete for the GIL, which
 has extra threads only while operations are stalled.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Counts the work that operations have really done, and explains how it differs from what the options imply."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple

@@ -13,8 +13,6 @@ A worker ends when its parent ends, even if the parent is killed. If one worker 
 others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ The core workloads A to F are those of YCSB (Cooper et al. 2010), with its distr
 scattered popular keys, and for D "latest", where the newest keys are read most.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from bisect import bisect_left

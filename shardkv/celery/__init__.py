@@ -31,8 +31,6 @@ uses of Celery's and kombu's internals.
 It may import `shardkv/__init__.py` and `wire/`.
 """
 
-from __future__ import annotations
-
 try:
     from celery.signals import worker_init, worker_ready
     from kombu.transport import TRANSPORT_ALIASES

@@ -13,8 +13,6 @@ stores its state. Celery drives it with these calls:
     on_chord_part_return  a member has finished; the first to find the chord complete sends the callback
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

@@ -13,8 +13,6 @@ So a watch can show one broadcast several times, and `SeenKeys` filters the repe
 thread that reads the watch. The connection's thread runs the callbacks, which it takes from `inbox.py`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

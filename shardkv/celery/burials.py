@@ -14,8 +14,6 @@ A running task without `acks_late` has a start record instead of a job (`start_r
 heartbeat stays missing, the same steps fail the task, and then replace the record by a marked buried job.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

@@ -18,8 +18,6 @@ call during an outage of the cluster, but only inside a running task (`outages.p
 it that no message is stored twice.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -19,8 +19,6 @@ is safe to repeat. The chord is complete when `count` equals `size`. For example
 added member, `count` starts at -1, so it takes three outcomes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv import Transaction

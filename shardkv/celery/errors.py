@@ -1,7 +1,5 @@
 """The errors that the broker and the backend add to those of Celery and the clerk."""
 
-from __future__ import annotations
-
 from kombu.exceptions import EncodeError, OperationalError
 
 from shardkv import BatchError, ShardKVError, ValueTooLarge

@@ -8,8 +8,6 @@ Each function says what it assumes. A release that breaks an assumption must not
 `tests/check/layout.py` keeps the other modules to the documented interfaces.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re

@@ -5,8 +5,6 @@ A consumer claims messages in the background, even while nobody drains its conne
 `ready()`. So a poll first makes a local consumer give back a message that still waits in its inbox.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from typing import Protocol

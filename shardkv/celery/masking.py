@@ -1,7 +1,5 @@
 """Keeps the token of a URL out of Celery's banners, logs and reports."""
 
-from __future__ import annotations
-
 from shardkv.celery import internals
 from shardkv.celery.store import SCHEME
 

@@ -1,7 +1,5 @@
 """kombu's envelope of a message, and the few fields of Celery's protocol that the broker reads from it."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime, timedelta, timezone
 from typing import Any

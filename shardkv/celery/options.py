@@ -1,7 +1,5 @@
 """The options of the broker, which users set in `broker_transport_options`, and its fixed tuning values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any

@@ -5,8 +5,6 @@ start the next task of its chain. So in a worker, these calls are repeated until
 the error after the clerk's timeout.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

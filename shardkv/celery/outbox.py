@@ -3,8 +3,6 @@
 So a worker's event loop never waits for the cluster when it acknowledges a task or sends an event.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

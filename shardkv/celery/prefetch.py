@@ -7,8 +7,6 @@ for a while, it gets only as many slots as the consumer can start tasks. What is
 worker has wanted.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -9,8 +9,6 @@ have finished and deleted the first job meanwhile. Only the clerk's session know
                     shutdown. So the write is a transaction, whose outcome `settle` finds after any timeout.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -9,8 +9,6 @@ session ends shortly after the last wait, and gives back what it has not deliver
 refers to the connection, so the garbage collector can free it.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -5,8 +5,6 @@ write without doubling it, so it gets the time that kombu's retries would take (
 The clerk's own retries do not call the policy's `errback`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

@@ -5,8 +5,6 @@ in the cluster, so it can outlast both. Therefore the sender of a `revoke` comma
 task, and a worker reads the keys of the tasks that it claims.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

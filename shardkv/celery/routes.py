@@ -3,8 +3,6 @@
 Celery's default routing names the queue directly, and does not read this table.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from math import inf

@@ -1,7 +1,5 @@
 """Reports to the cluster how deliveries have ended. This runs on the thread of an outbox (`outbox.py`)."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ a buried job at the same position (`burials.py`). But a silent worker may only b
 tasks then go on, their results replace the failures, and it deletes the buried jobs together with the records.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

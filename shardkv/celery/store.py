@@ -20,8 +20,6 @@ The URL is that of `ShardClerk.from_url`, with the further option `prefix`. With
     chords/GROUP/…                  the state of a chord, with a TTL
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cache

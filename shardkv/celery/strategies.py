@@ -9,8 +9,6 @@ worker get only one last attempt at a time. It still shares the worker with ordi
 nothing, and the task gets one more attempt.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -7,8 +7,6 @@ renews the bindings that other connections have made, but it cannot restore thos
 Only the bindings expire: the tasks that are already in the queue stay until it is purged or deleted.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Container

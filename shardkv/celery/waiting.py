@@ -5,8 +5,6 @@ That task is an arbitrary one, so on average half of the others finish before it
 only one watch at a time, and about log n rounds beyond those of the interval.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress

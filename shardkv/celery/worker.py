@@ -1,7 +1,5 @@
 """The bootstep that a worker gets if shardkv is its broker. It does what a transport alone cannot do."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Any

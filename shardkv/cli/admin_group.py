@@ -1,7 +1,5 @@
 """The command group `admin`, which says where each of its commands is."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.cli.shared.common import LazyGroup

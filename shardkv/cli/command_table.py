@@ -1,7 +1,5 @@
 """The top-level commands by task, as `shardkv --help` lists them without importing any."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The root command `shardkv`: it finds the command to run, and reports all errors."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -4,8 +4,6 @@ A frame that is large, or whose reply is expected to be, takes the dialer's seco
 keeps a backlog of large requests here, where small ones can overtake it, and not in the leader's log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

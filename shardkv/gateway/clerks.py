@@ -6,8 +6,6 @@ this process's group (`local_dialer.py`). While access control is off, no name n
 other groups as this process.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The gRPC service `Controller`. Any controller serves `Query`, and forwards `Admin` to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

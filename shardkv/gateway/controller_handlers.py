@@ -4,8 +4,6 @@ A large shard map has megabytes. So `Query` passes it on in its encoded form, an
 because gRPC keeps a copy of each reply until its caller has read it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any, Protocol

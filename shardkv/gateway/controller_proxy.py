@@ -3,8 +3,6 @@
 A node's port passes a whole connection to one group replica, so that replica must serve every service.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ A program sees only the error of its last call, but a write may consist of sever
 retry policy, and a caller repeats one with the same identity. `CallFailed.for_whole_write` accounts for them.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any, NoReturn
 

@@ -5,8 +5,6 @@ NOT_SERVING without a leader, until it has received the users, after a fault, du
 while it cannot follow its leader's log, and while it is stopping.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

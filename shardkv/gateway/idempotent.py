@@ -6,8 +6,6 @@ number, after which such an attempt can no longer be applied. All servers that g
 same two-phase commit (`Coordinator`).
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from shardkv.client._async.clerk import AsyncShardClerk

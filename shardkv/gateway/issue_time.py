@@ -10,8 +10,6 @@ because the controllers look for the recorded reply first. After that it counts 
 issue time does (`raft/sessions.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from copy import deepcopy
 

@@ -5,8 +5,6 @@ replica is too old, the caller can only use the keys of this process's own group
 in-process with the caller's permissions. The shard map contains no data, and comes from the controllers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from copy import copy

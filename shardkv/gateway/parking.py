@@ -8,8 +8,6 @@ That pool is bounded too. When it is full, new calls queue or are rejected (back
 begun is ended to make room, because its group may return before its deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

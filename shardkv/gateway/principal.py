@@ -6,8 +6,6 @@ user's name instead, if its own certificate is valid for every process. Any othe
 such a user. While access control is off, the process forwards calls for keys in its own name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ retries quickly, and thousands cost little CPU. A retry that succeeds wakes the 
 longest, so that all follow within a few round trips once the group is back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from itertools import islice

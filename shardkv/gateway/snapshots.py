@@ -3,8 +3,6 @@
 The gateway keeps nothing between calls, and checks no permissions: the groups do, for the caller's login.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 

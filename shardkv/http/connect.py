@@ -3,8 +3,6 @@
 Calls are POST requests without compression. The protocol's optional GET form is not served.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Callable

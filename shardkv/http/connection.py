@@ -1,7 +1,5 @@
 """One HTTP/1.1 connection: aiohttp's protocol, with the listener's limits and its last request's login."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

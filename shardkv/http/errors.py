@@ -1,7 +1,5 @@
 """The errors of HTTP requests: those of gRPC, as in the Connect protocol, with two more fields."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from grpc import StatusCode

@@ -1,7 +1,5 @@
 """One request and its response. To the service `KV`, it takes the place of grpcio's context."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The routes `/v1/kv/KEY`: values as raw bodies, and versions as entity tags (RFC 9110, section 13)."""
 
-from __future__ import annotations
-
 import re
 
 from aiohttp import web

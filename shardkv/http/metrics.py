@@ -1,7 +1,5 @@
 """The Prometheus metrics of an HTTP proxy. Their labels come from fixed tables, and never from a request."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sized

@@ -1,7 +1,5 @@
 """The canonical JSON mapping of protobuf messages, with a stricter parser than protobuf's own."""
 
-from __future__ import annotations
-
 import base64
 import json
 from functools import cache

@@ -1,7 +1,5 @@
 """The routes that list and watch a prefix. Each prints the JSON of the `shardkv` command with the same name."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing

@@ -4,8 +4,6 @@ aiohttp would copy a large write, and keep a response's body until the connectio
 transport would pass all of it on to a buffer whose size it does not report.
 """
 
-from __future__ import annotations
-
 from typing import Protocol, cast
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """Decodes the keys and parameters in a request's target. They are decoded once, and never normalized."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from urllib.parse import unquote_to_bytes

@@ -9,8 +9,6 @@ CSV has no syntax for comments. By custom they begin with `#`, but so do some he
 `#CHROM,POS,ID`. So such a line is a comment unless it names the wanted columns.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterator

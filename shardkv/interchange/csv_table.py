@@ -8,8 +8,6 @@ file rarely shows which it is. Unless the user names the dialect, such a file is
 the dialects would read differently.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from abc import ABC, abstractmethod

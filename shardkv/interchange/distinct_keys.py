@@ -1,7 +1,5 @@
 """Counts the different keys of a load, in which several records may have the same key."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 `json.loads` converts numbers to floats, so 19.90 would come back as 19.9, and 1e400 as Infinity.
 """
 
-from __future__ import annotations
-
 import json
 from operator import itemgetter
 from typing import Any, NamedTuple

@@ -11,8 +11,6 @@ Single entries of these are recognized too, as `jq` extracts them. etcd omits ev
 including an empty value and an empty "kvs".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 It needs only read commands. In particular it does not use MULTI, which a read-only ACL user may not run.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@
 An array holds rows if one of its elements is an object with the key's field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """What every source of `shardkv load` produces: records, errors, and a report of what it left out."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections import Counter

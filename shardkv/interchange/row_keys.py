@@ -1,7 +1,5 @@
 """Checks that each row of a table has a key of its own, so that no row overwrites another."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.interchange.records import BadRecord, Record

@@ -3,8 +3,6 @@
 The spool is only a cache. It takes a bounded amount of space, and a file that does not fit is parsed again.
 """
 
-from __future__ import annotations
-
 import marshal
 import shutil
 import tempfile

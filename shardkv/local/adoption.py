@@ -6,8 +6,6 @@ in the command lines of this machine's processes. It ignores processes on other 
 their address from a file or the environment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each process has its own directory with its log file, so that any process can be killed and restarted alone.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

@@ -5,8 +5,6 @@ A replica's identity names its cluster and its engine, so it also protects data 
 a manifest of 0.15 does not list.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterable

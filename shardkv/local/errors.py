@@ -1,7 +1,5 @@
 """The errors of a local cluster."""
 
-from __future__ import annotations
-
 from shardkv.wire.util.error_kind import ErrorWithKind
 
 

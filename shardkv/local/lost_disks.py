@@ -5,8 +5,6 @@ nothing had happened could violate Raft's safety, so `shardkv up` leaves it stop
 instead.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 

@@ -7,8 +7,6 @@ a copy, the paths and pids in the manifest may be outdated, so a process's open 
 belongs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Chooses, checks and reserves the loopback ports of a local cluster."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """One process of a local cluster: its entry in the manifest, whether it runs, and its end."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Finds the `shardkv serve` processes of this machine, and reads their options from their command lines."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

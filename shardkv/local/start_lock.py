@@ -1,7 +1,5 @@
 """Lets only one command at a time start a local cluster, and lets a signal end its wait."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

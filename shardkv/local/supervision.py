@@ -3,8 +3,6 @@
 Unlike a supervisor such as systemd, it only reports a process that exits, and never restarts it.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

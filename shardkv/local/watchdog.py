@@ -9,8 +9,6 @@ A node uses `die_with_parent` instead. That cannot work here: the parent of a se
 The rest of shardkv is imported only when it is needed, so that a watchdog starts quickly and stays small.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

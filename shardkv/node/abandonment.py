@@ -37,8 +37,6 @@ succeeds, it remembers the notice in memory, and a restart asks again. It delete
 directory from all notices by creating the file `reinstated` in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -6,8 +6,6 @@ A node advertises the host of --address to the others. It listens on --listen, o
 A name tells nothing by itself: Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The checks before a node starts. They change nothing, and each raises CannotStart with the cause."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ relative. The kernel resolves them from the open directory, as for openat(2), al
 Each replica's process has its own directory as its working directory, for the same reason.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -5,8 +5,6 @@ does any start its controller. The nodes store it in the order of their addresse
 node gets stays. So concurrent or repeated commands all finish the same founding.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from random import Random

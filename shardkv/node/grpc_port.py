@@ -8,8 +8,6 @@ A TCP load balancer cannot try another node by then, because it has seen the con
 check of its own, which is an HTTP page at the node's next port. A liveness probe gets the same status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque

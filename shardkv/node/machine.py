@@ -1,7 +1,5 @@
 """The real `agent.Machine`: each replica has a directory below --data, and runs as a `shardkv serve` child."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

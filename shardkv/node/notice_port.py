@@ -9,8 +9,6 @@ The asking side verifies the server like any other process does: it needs the ce
 cluster that is not revoked. An invitation also goes to a revoked server, whose reply decides nothing.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

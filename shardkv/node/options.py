@@ -1,7 +1,5 @@
 """The configuration of one node: its ports, the slots that the machine can carry, and their caches."""
 
-from __future__ import annotations
-
 import math
 import os
 import resource

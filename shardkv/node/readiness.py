@@ -15,8 +15,6 @@ So if all nodes are ready, any one of them may stop. A disruption budget of one 
 The controllers' part is only their list of the nodes, which every release with nodes serves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 

@@ -8,8 +8,6 @@ nothing. Beyond the bound, old logs are *thinned*, which drops only repetitions.
 logins pushes out nothing either. Logs are deleted, the oldest first, only once all of them are thinned.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

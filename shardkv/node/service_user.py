@@ -3,8 +3,6 @@
 It cannot ask the kernel, because the user may not exist yet, and a rejected installation must create nothing.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

@@ -2,8 +2,6 @@
 so that the command copies no files that the node would then reject.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -7,8 +7,6 @@ The cluster's secret may be renewed after a recovery, and an old machine trusts 
 seals each notice as soon as it can, and keeps the result in the file `sealed-notices`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress

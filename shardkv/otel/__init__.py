@@ -11,8 +11,6 @@ The clerk knows nothing of this package, which replaces methods of the client's 
 It may import `client/`, `shardkv/__init__.py` and `wire/`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from inspect import iscoroutinefunction
 from typing import Any

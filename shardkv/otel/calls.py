@@ -5,8 +5,6 @@ contain keys. Prefixes and the names of queues and locks are keys too, so `db.na
 `db.collection.name` are absent. So is `network.peer.address`, because one call may reach many servers.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

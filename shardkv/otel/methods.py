@@ -5,8 +5,6 @@ identify their callers by the frames above their public methods, so a wrapper mu
 traced at the private methods below, which also reaches functions that were decorated before `instrument()`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Only the application's own calls get a span, and the call stack shows which thos
 would be inherited by callbacks, signal handlers and tasks, and an interruption could leave it set.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import aclosing, closing
 from contextvars import copy_context

@@ -6,8 +6,6 @@ servers and clients. A user's certificate has the user's name, and is only valid
 The CA keeps a copy of each certificate, without its key, so that it can be revoked after a renewal.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from collections.abc import Sequence

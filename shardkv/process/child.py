@@ -4,8 +4,6 @@ A child's output goes to the file `log` in its directory. Each child has its own
 only the parent, which then stops the children in order.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

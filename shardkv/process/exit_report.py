@@ -4,8 +4,6 @@ The exit status is 1 for any failure, and the replica's disk may take no further
 After an installation, a node of the previous release starts this release's replicas, so the format is fixed.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Self

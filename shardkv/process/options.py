@@ -1,7 +1,5 @@
 """The configuration of one server process."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

@@ -5,8 +5,6 @@ directory has them in `revoked.json`, from which `restore` takes them. Each cert
 directory also lists their ids (`wire/security/tls.py`), so they reach the machine together with that file.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

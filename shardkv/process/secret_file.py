@@ -6,8 +6,6 @@ The process polls the file every few seconds, so an operator can rotate a secret
 and logs an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """A proxy's lines in the audit log. The servers see only the proxy's address, and these have the caller's."""
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from shardkv.wire.calls import WRONG_LOGIN

@@ -1,7 +1,5 @@
 """The base class of the clerks with which a proxy acts for its clients."""
 
-from __future__ import annotations
-
 from math import inf
 
 from shardkv.client.internal import ClerkInternals, InterceptingClerk

@@ -12,8 +12,6 @@ began after the request (`confirm`), so that no login outlives its removal. All 
 the size limits, so a new one needs no controller, and connects only to the replicas that it uses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The metrics that both proxies have, and the port that serves them without a login (`--metrics`)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sized
 
 from prometheus_client import CollectorRegistry

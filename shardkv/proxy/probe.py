@@ -5,8 +5,6 @@ handler, so even a node's redirect or a group's "not a controller" shows that th
 therefore needs no leader and no particular group. If it has no login, its denial is not audited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

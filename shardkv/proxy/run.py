@@ -1,7 +1,5 @@
 """Runs a Redis proxy or an HTTP proxy in the foreground, until SIGTERM or Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """The base class of the Redis proxy and the HTTP proxy: a listener, with logins and monitoring."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 from abc import ABC, abstractmethod

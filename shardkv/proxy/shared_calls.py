@@ -4,8 +4,6 @@ A lock would let its waiters go on one per iteration of the event loop, so a bus
 hundred of them a second. Here they all go on together.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The TLS files of a Redis or HTTP proxy, which is a server to its own clients, and a client of the cluster."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ that it has only read. A commit that needs such a key would hold up every later 
 be applied. A probe ends as soon as its key could be written.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress

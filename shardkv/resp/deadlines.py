@@ -9,8 +9,6 @@ healthy cluster. So a command's deadline depends on what has timed out on its co
     only commands at other groups    the same, but at least `GRACE_SHARE` of the timeout from its start
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The dispatch table of the Redis commands on keys. The commands on the connection are in `session.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

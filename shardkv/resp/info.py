@@ -1,7 +1,5 @@
 """The reply to INFO. It describes this proxy process, with the field names that Redis tools expect."""
 
-from __future__ import annotations
-
 import os
 import platform
 import resource

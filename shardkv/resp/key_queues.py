@@ -18,8 +18,6 @@ One command must not make the others fail:
 - It has its own deadline, which does not end the transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress

@@ -9,8 +9,6 @@ A *poll* repeats the key and the value of a `SET NX` that has failed, and each s
 poller. So a single attempt at a lock is never delayed, and nor are clients that all set the same value.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

@@ -12,8 +12,6 @@ It is only an optimization. If it has a conflict, is rejected, or cannot read it
 nothing, and its commands run as if it had never been tried. Only an unknown outcome reaches the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -7,8 +7,6 @@ A command may arrive in any number of pieces, and a piece may hold any number of
 that is too large is skipped, so the client gets an error and can keep using the connection.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -12,8 +12,6 @@ A connection has one batch in flight, and a batch is a run of consecutive single
 A large batch takes a bulk lane of the clerk, so it does not delay the commands of other connections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 

@@ -5,8 +5,6 @@ to the next one. If it had read their keys, the traffic would grow with the squa
 the keys of a few commands, executes those, and concludes from their sizes how many more will fit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from math import ceil, inf

@@ -5,8 +5,6 @@ everything again (LOADING), or wait and retry (TRYAGAIN, CLUSTERDOWN, READONLY).
 so it never sends these.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.client.errors import (

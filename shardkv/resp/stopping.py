@@ -5,8 +5,6 @@ would send everything again. RESP does not mark the end of a pipeline, but a cli
 nothing. So the connection holds its replies back until the client is quiet, and closes together with them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from enum import IntEnum

@@ -7,8 +7,6 @@ Versions do not show every change: an absent key has none, and a new deadline le
 such keys, EXEC also expects that the group has recorded no touch since WATCH (`state/touches.py`).
 """
 
-from __future__ import annotations
-
 from shardkv.wire.kv.entries import WireEntry
 from shardkv.wire.kv.transactions import fingerprint_of_entry
 from shardkv.wire.kv.versions import fingerprint_of_position, fingerprint_of_version

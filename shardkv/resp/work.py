@@ -5,8 +5,6 @@ Most commands are one operation (`Step`), which needs no asyncio task. The other
 (`ReadModifyWrite`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -14,8 +14,6 @@ A run of consecutive entries is prefetched and applied together. Items are loade
 *retained* if the change log records its changes, each with the previous value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator, Sequence

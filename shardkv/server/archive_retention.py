@@ -9,8 +9,6 @@ members and the controllers, which also know of archivers from before this group
 not in the replicated state, because an upgraded group would lack it until an operator raises its feature level.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 The same call halts shards for a reassignment. The users alone also go to a peer that is behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from shardkv.raft.errors import Busy

@@ -1,7 +1,5 @@
 """What a group's replica needs from the process that hosts it."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from shardkv.wire.status import ReplicaStatus, Throttling

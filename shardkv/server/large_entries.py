@@ -4,8 +4,6 @@ An entry's changes have the whole new value of each key. So a small transaction 
 values can have changes of any size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.wire.rpc.stream import MAX_PAYLOAD_BYTES

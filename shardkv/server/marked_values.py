@@ -8,8 +8,6 @@ so no read ever sees a changed value.
 Releases up to 0.17 ignore the list, so no member may run one if it has any keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ It sends the requests that the transaction's clerk would send. Requests for one 
 entries, even if they belong to different transactions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -9,8 +9,6 @@ recovery of another participant may need its status (`transaction_recovery.py`).
 run twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The client with which a leader calls other groups. It tracks each group's leader and follows redirects."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ on disk. Threads cannot read them, because an iterator holds the GIL. So the eve
 in slices of time, and discards the pairs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The Raft replica as a service: membership changes, leadership transfer and readiness."""
 
-from __future__ import annotations
-
 from shardkv.raft.monitoring.readiness import ReplicaReadiness
 from shardkv.raft.replica import Replica
 from shardkv.raft.service import change_members, transfer_leader

@@ -1,7 +1,5 @@
 """The calls of `shardkv restore`: validates each step and chunk, and proposes it to the log."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

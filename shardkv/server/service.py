@@ -1,7 +1,5 @@
 """The interface between a replica's dispatcher (`group.py`) and each of its services."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ quorum of full disks.
 `raft/protocol/space.py` defines the levels LOW and FULL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping, Set

@@ -20,8 +20,6 @@ A migration holds no vote of two-phase commit, because the transaction's keys wo
 shards. The reply has the time of the hold instead. The clerk unlocks the keys, and then holds its caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable, Iterable, Sequence

@@ -13,8 +13,6 @@ If a group is unreachable, its transactions stay undecided and their keys stay l
 A participant may span several shards of this group. One task then handles all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -8,8 +8,6 @@ name the committed participants that are still stored. Those include every trans
 (`state/txn/participant.py`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace

@@ -14,8 +14,6 @@ Open snapshots are not replicated state. Each replica opens a view of its engine
 replies here do not depend on whether it could.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -14,8 +14,6 @@ Separate writes (`wire/kv/separate_writes.py`) are recorded as if each member ha
 except that linked members are one transaction in two-phase commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from hashlib import blake2b

@@ -16,8 +16,6 @@ previous entry. A frame then has the bit `HAS_ELAPSED` in its limit, and is foll
 A message gets one more field (`pb.Elapsed`). Code that only inspects a log can ignore both.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from enum import Enum

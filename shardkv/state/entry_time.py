@@ -4,8 +4,6 @@ Those are the entry that raises the group to `Feature.CLUSTER_TIME`, and all lat
 their leader's wall time, which may be wrong, so no later time is bound by them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.raft.machine import STAMP

@@ -6,8 +6,6 @@ For example, with `((b"", 10), (b"m", 25))`, the keys below "m" have at least ve
 least 25. A shard whose group has no versions yet has no floors: `()`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from operator import itemgetter
 

@@ -9,8 +9,6 @@ of the rest of the state. Two rules undo that:
    cursor, and the log brings them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.raft.protocol.messages import Index

@@ -5,8 +5,6 @@ result of replaying them is what the map has assigned to the group, as of the la
 has learned, and each migration on the way there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.shardctrler.recovery.rebuild import PendingMigration

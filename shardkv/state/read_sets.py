@@ -12,8 +12,6 @@ While the disk is slow, callers prefetch the whole prediction (`items_of_section
 A prediction affects only speed, so it may have too many items or too few. Of a range it has only the start.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator
 

@@ -3,8 +3,6 @@
 An entry raises a write barrier (`barriers.py`), opens a snapshot, or closes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.raft.protocol.messages import Index

@@ -6,8 +6,6 @@ lies within one complete copy at its owner, or begins empty. Every group drops a
 including queued events. `shardctrler/recovery/reassignment.py` has the safety argument.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ Only the active ones are held in memory (`ownership.py`). Both kinds have the sa
 all rows once to tell them apart. It decodes only the active ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from shardkv import shardkv_pb2 as pb

@@ -8,8 +8,6 @@ sent, divided by the time that it took.
 The unit is the page, of which tables are joined. The caller applies its own maximum.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -12,8 +12,6 @@ Usually the range has no entries at all, which one seek shows for a whole page.
 The invariant at that level is that every stale timer belongs to a key in the range of the sweep.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 

@@ -3,8 +3,6 @@
 A reply is empty (success without a value), or a status byte followed by an optional value.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from shardkv.state.ownership import ShardDescriptor

@@ -19,8 +19,6 @@ The receiver also opens the database, on a thread, because that takes hundreds o
 So `RocksEngine.install` only has to switch databases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -4,8 +4,6 @@ A table is hashed soon after RocksDB has written it, and from then on any change
 can leave tables without a hash. Those may have been damaged since, so their blocks are verified first.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

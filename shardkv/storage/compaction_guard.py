@@ -21,8 +21,6 @@ database was opened. A trial is recorded in a file until it has succeeded or is 
 needs twice the free space. So a failed compaction is not tried again and again under the same conditions.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable

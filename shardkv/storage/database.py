@@ -8,8 +8,6 @@ filter when it next compacts such a table. They are not rewritten for that: thos
 level, where a filter only saves one read for an absent key.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from pathlib import Path

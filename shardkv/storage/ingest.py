@@ -30,8 +30,6 @@ key by key. The gap affects only speed: if it cannot be opened, the data is the 
 Ingested tables are small, so `small_tables.py` merges them once there are too many.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -17,8 +17,6 @@ than the read. Only a clock can tell the two apart. So the prefetcher is in one 
 The mode is not stored. It is idle unless `is_active`, offloading until `_offload_until`, and else on trial.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import threading

@@ -10,8 +10,6 @@ The work is derived from RocksDB's list of tables. So it includes the tables tha
 in a snapshot.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress

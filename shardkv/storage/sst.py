@@ -1,7 +1,5 @@
 """Builds and checks the SST files in which large shards travel between groups (`ingest.py` installs them)."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import shutil

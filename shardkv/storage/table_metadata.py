@@ -15,8 +15,6 @@ RocksDB's `cache_index_and_filter_blocks` stays off. With it, each miss would re
 table, which may be megabytes.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_right
 from dataclasses import replace

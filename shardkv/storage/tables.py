@@ -8,8 +8,6 @@ So these functions check the iterator's status after each iteration. RocksDB's e
     OSError        the disk under the database fails a write or a sync, or is full
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

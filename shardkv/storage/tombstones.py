@@ -14,8 +14,6 @@ from clients:
   waits, and a run can grow up to `max_tombstones`.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence

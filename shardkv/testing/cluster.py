@@ -1,7 +1,5 @@
 """`ThrowawayCluster`, which runs `shardkv up` in a temporary directory, and can make its leaders fail."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -4,8 +4,6 @@ The changes are undone one by one. A new cluster would be simpler, but an applic
 one test to the next.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """The pytest plugin: its fixtures, the isolation of tests, and the guard against writes to a real cluster."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Generator, Iterator, Sequence

@@ -10,8 +10,6 @@ So a linearizable read has one legal result, or two while a write is pending. Ev
 the subject has never had, which identifies the write: a wrong result shows which one was lost or repeated.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import StrEnum

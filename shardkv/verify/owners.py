@@ -9,8 +9,6 @@ it always writes through the same one. That is how it leaves no key behind: a cl
 servers have applied or fenced off its earlier writes to the key (`client/core/operation_table.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

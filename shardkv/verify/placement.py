@@ -8,8 +8,6 @@ A *site* is a range of keys that lies in one shard when it is created. Its stem 
 application has keys in it, because the run's name is random.
 """
 
-from __future__ import annotations
-
 import re
 
 from shardkv.shardctrler.shard_map import KeyRange, overlap

@@ -3,8 +3,6 @@
 Memory and output are bounded. Beyond the limits below, events are only counted.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

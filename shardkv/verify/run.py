@@ -1,7 +1,5 @@
 """A run of `shardkv verify`: it keeps owners at work in every shard, and gives a verdict in bounded time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

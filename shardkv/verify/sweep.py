@@ -3,8 +3,6 @@
 Each group is searched on its own, so one that is down neither hides nor delays what the others have.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Bundles a page with its style sheet and scripts, so that it is one response and needs no network."""
 
-from __future__ import annotations
-
 import re
 from importlib.resources import files
 

@@ -3,8 +3,6 @@
 The server shares its event loop with Raft, so it uses the functions that work in steps (`wire/util/steps.py`).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, replace

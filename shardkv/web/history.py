@@ -3,8 +3,6 @@
 It lives in the memory of the controller that serves the page, and begins anew when that process restarts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, replace
 from math import inf

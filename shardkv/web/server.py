@@ -8,8 +8,6 @@ other machines are rejected (`other_machines.py`), unless an operator allows the
 Cross-site requests and DNS rebinding are rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging

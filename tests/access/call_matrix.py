@@ -1,7 +1,5 @@
 """The table of which caller may make which RPC, and the checks that use it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 

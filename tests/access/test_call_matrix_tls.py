@@ -2,8 +2,6 @@
 page, and metrics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import ssl

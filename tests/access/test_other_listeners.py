@@ -1,7 +1,5 @@
 """Access control on the web page and on gRPC, and the separation of sessions by user."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -6,8 +6,6 @@ authorizer in between. Only the network and the log are missing. `access/test_ca
 calls on real processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -2,8 +2,6 @@
 of a frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Read fences need the permission to read their keys, and count against quotas."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.access.authorizer import AccessControl

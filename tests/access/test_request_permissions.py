@@ -1,7 +1,5 @@
 """What the authorizer reads from a request: the permission that it needs, its ranges, and its audit line."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import shardkv_pb2 as pb

@@ -1,7 +1,5 @@
 """Real processes with a guessable secret, with a read-only one, and behind a forwarded port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

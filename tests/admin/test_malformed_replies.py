@@ -1,7 +1,5 @@
 """A command treats a malformed reply as no reply, so it fails with a message instead of a traceback."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 

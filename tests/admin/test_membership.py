@@ -1,7 +1,5 @@
 """The members that `admin member` requests follow from the current ones, and mistakes are rejected first."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.admin.errors import Failed

@@ -1,7 +1,5 @@
 """`admin member add` with a learner that has received the whole log, but takes long to apply it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`admin join` and `admin rebalance` split shards until every group has one, and say what moved."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -2,8 +2,6 @@
 controllers.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from bench.live import LiveCluster, attempt

@@ -1,7 +1,5 @@
 """Backups of a simulated cluster whose map keeps changing, and what they must contain."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass

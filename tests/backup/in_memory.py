@@ -1,7 +1,5 @@
 """A backup store in memory."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 

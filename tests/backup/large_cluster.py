@@ -1,7 +1,5 @@
 """Stand-ins for a cluster with many groups, and for a distant store, against which an archiver runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Local S3 servers for the tests of backups."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Sample backups, and restores of them into a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Opens backup stores at a local S3 server (`object_servers.py`), with test credentials and short retries."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.backup.stores import object_store

@@ -1,7 +1,5 @@
 """A cluster and a store without I/O, on which tests run the schedule of backups."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import count

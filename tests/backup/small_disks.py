@@ -1,7 +1,5 @@
 """Simulated clusters whose disks hold only a part of the data, and keys that have one prefix."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import asynccontextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """The archiver records each version of the accounts, and a restore applies the records."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from unittest import mock

@@ -1,7 +1,5 @@
 """The aging of a log leaves no gap in the archive, and a gap is recorded only after a wait for a restart."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

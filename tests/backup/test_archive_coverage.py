@@ -1,7 +1,5 @@
 """Which backups an archive continues, and which logs the archiver reads, retains and keeps for them."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

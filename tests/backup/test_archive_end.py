@@ -3,8 +3,6 @@
 Group 1's archive ends first. The times are milliseconds after `LATER`, by the clock of the group that logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Commands list the archive one group at a time, and only from the backup that they use."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A group belongs to the archive from its first shard until it is drained or declared lost."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """A restore reads the archive only as far as it needs, so later entries and later damage do not affect it."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from itertools import count

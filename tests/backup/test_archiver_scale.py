@@ -1,7 +1,5 @@
 """The archiver with many groups and shards: the cost of a round, and groups that are slow or unreachable."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections import Counter

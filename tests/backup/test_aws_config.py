@@ -4,8 +4,6 @@ The tests read the destination from a presigned URL, which is computed locally. 
 loopback server, after its destination has been checked in that way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The controllers record the time of the last backups."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Backups, archives and restores replay the write barriers of read snapshots as the replicas applied them."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

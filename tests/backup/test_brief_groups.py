@@ -1,7 +1,5 @@
 """The archive of a group that no round has seen in the map."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

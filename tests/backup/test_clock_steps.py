@@ -1,7 +1,5 @@
 """Dates logs that real `ReplicatedClock`s have stamped, through restarts and steps of the wall clocks."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

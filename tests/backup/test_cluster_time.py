@@ -1,7 +1,5 @@
 """Restores of a cluster with the cluster time, while a server's or the command's clock is wrong."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from unittest import mock

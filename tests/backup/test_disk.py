@@ -1,7 +1,5 @@
 """A backup that is reported as complete is durable, whatever the disk loses in a power failure."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

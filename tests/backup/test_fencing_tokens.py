@@ -1,7 +1,5 @@
 """Fencing tokens keep growing when the newest ones are lost with a group, or are unknown to a backup."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -5,8 +5,6 @@ over 100 shards. Then a group is drained, the cluster is backed up and archived,
 archive is restored into a smaller and a larger cluster. Clients check their guarantees all the while.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import count

@@ -1,7 +1,5 @@
 """Readers of an archive are correct while the archiver extends it and `backup delete` prunes it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import count

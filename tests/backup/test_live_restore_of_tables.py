@@ -1,7 +1,5 @@
 """A restore that is large enough for tables, with real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

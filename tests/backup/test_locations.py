@@ -1,7 +1,5 @@
 """A backup's location is a URL, or the path of a directory."""
 
-from __future__ import annotations
-
 from shardkv.backup.stores.open import normalize_url
 
 

@@ -1,7 +1,5 @@
 """The locks in a backup store are leases: a live holder keeps one, and nobody waits for a deletion for ever."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

@@ -1,7 +1,5 @@
 """A backup repeats as little as possible when replicas restart or are lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A backup is exact while shards move, split and merge, and while groups join and leave."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

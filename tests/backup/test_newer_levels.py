@@ -1,7 +1,5 @@
 """A backup or an archive of a newer release asks for a newer command, and is never called corrupt or a bug."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Pairs that stay packed give the same chunks and digests as pairs that are decoded one by one."""
 
-from __future__ import annotations
-
 import zlib
 from random import Random
 

@@ -2,8 +2,6 @@
 holder is used.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`backup put-back`, `backup list` and `restore` as an operator runs them, against real processes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`put-back` warns about a lost group only if the loss came after the backup."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest import mock

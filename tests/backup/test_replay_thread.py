@@ -1,7 +1,5 @@
 """A restore uses its scratch database on the event loop and on a thread, but never on both at once."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import closing

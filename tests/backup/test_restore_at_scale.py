@@ -1,7 +1,5 @@
 """The open files, the memory and the requests of a restore, at one size and at ten times that size."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import resource

@@ -1,7 +1,5 @@
 """Where a restore divides the shards that the balancer would split."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """A restore lays out the empty cluster, so that data which no single group can hold fits into it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

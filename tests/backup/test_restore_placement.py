@@ -1,7 +1,5 @@
 """How a restore measures its data, and divides it among groups whose disks differ or are shared."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from random import Random

@@ -1,7 +1,5 @@
 """Which cluster, backup and time a restore chooses."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

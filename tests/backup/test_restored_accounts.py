@@ -1,7 +1,5 @@
 """A restore has the accounts of its time, applies later withdrawals of access, and lists later grants."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from random import Random

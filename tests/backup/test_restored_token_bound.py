@@ -1,7 +1,5 @@
 """How far a restore skips the fencing tokens of the original cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.backup.restoring.restore import Restore

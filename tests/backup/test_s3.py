@@ -2,8 +2,6 @@
 loopback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """The schedule makes backups when they are due, and its pruning always leaves a restorable one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

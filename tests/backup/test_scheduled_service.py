@@ -1,7 +1,5 @@
 """Scheduled backups with real processes, and their restore into a cluster that has users."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tomllib

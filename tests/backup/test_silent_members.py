@@ -1,7 +1,5 @@
 """The archiver waits once for a silent member, and `--once` fails if it has missed a group."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest import mock

@@ -1,7 +1,5 @@
 """The hand-written logs of two groups, with the steps of transactions over both."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.state import commands

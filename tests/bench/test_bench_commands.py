@@ -1,7 +1,5 @@
 """Each `python -m bench.NAME` takes --help, and rejects bad arguments in one line before it starts anything."""
 
-from __future__ import annotations
-
 import runpy
 import signal
 import subprocess

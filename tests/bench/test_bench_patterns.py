@@ -1,7 +1,5 @@
 """The benchmark of application patterns counts what callers complete, and its guard tells faults from noise."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

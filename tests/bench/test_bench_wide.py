@@ -1,7 +1,5 @@
 """The benchmark of every feature runs all of its rows, and its figures and its guard follow from the times."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The arithmetic of `bench.vs_etcd.light_load`, with a fake store and clock."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The benchmark with native clients counts only loads whose replies are all successes, and pairs its ratios."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`bench.vs_etcd` measures another store only once it is complete, and never leaves its nodes running."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

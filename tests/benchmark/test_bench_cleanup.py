@@ -1,7 +1,5 @@
 """`bench` shows its progress, and leaves neither keys nor shard boundaries behind."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from types import SimpleNamespace

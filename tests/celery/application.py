@@ -3,8 +3,6 @@
 Tasks record their runs in a journal file, so that a test can count them without the cluster.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Redis and shardkv behind one interface, so that a scenario can disturb either. Both sync each write."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Fixtures for the in-process tests: an application whose cluster is one state machine behind a fake dialer."""
 
-from __future__ import annotations
-
 import dataclasses
 from itertools import count
 

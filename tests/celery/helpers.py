@@ -1,7 +1,5 @@
 """Small tools of the in-process tests."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 from celery._state import _task_stack

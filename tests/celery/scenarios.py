@@ -4,8 +4,6 @@ A task's tag says where it is when the fault begins, and whether it is acknowled
 task is one that the fault should not delay. Only the waits of those are compared.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

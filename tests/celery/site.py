@@ -1,7 +1,5 @@
 """Real Celery processes for tests: workers, beat and commands that share one cluster, prefix and journal."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -6,8 +6,6 @@ The exceptions are limits that `docs/celery.md` names. A row's first pool runs i
 so. `make celery-faults` runs all cases.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The result backend: storing, waiting, and chords."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Remote control, events and fanout exchanges, without a worker."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The inbox and the outboxes between a worker's event loop and the threads that talk to the cluster."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """When a worker starts a task: its claim, its acknowledgement, and the count of its attempts."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The cluster has TLS and access control, and the worker's user is limited to a prefix.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

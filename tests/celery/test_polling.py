@@ -1,7 +1,5 @@
 """`basic_get` beside a consumer that nobody drains, as the result backend `rpc://` uses it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from queue import Empty
 

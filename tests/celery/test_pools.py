@@ -1,7 +1,5 @@
 """Real workers whose children start slowly or are replaced, or whose Celery has changed (`planted_app.py`)."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.testing import ThrowawayCluster

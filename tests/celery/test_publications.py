@@ -1,7 +1,5 @@
 """A publication adds at most one job, whatever happens to its writes and whatever its retry policy is."""
 
-from __future__ import annotations
-
 import math
 import pickle
 from itertools import count

@@ -1,7 +1,5 @@
 """Task queues through kombu's interface: acknowledgements, the prefetch limit, ETAs, revocations and routes."""
 
-from __future__ import annotations
-
 import os
 import select
 import threading

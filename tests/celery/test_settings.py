@@ -1,7 +1,5 @@
 """URLs and options: what they select, which ones are errors, and that no token is shown."""
 
-from __future__ import annotations
-
 import importlib
 import pickle
 import subprocess

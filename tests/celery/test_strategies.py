@@ -1,7 +1,5 @@
 """The attempts of tasks whose own `Strategy` passes them to the pool, as those of celery-batches do."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 from types import SimpleNamespace
 from unittest.mock import Mock

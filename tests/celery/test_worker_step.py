@@ -1,7 +1,5 @@
 """The step that a worker gets: it fails buried tasks, and hides the token."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Real workers on a healthy cluster: each pool, the canvas, remote control, events, beat and time limits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

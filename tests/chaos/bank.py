@@ -6,8 +6,6 @@ ten accounts, whose sum can be read while other transfers run. Periodically the 
 accounts are read at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Sequence

@@ -1,7 +1,5 @@
 """An adapter through which an async workload calls a blocking clerk, on a thread of its own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ The checkers run in a separate process, with a time limit. A history that fails 
 tests.chaos.calls FILE` checks it again.
 """
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

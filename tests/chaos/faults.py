@@ -5,8 +5,6 @@ The seed determines the choice of faults, but not their timing on a real machine
 `end` reports those that did not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A real gRPC channel to several replicas, with the retry policy that the manual recommends."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

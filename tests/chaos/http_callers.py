@@ -9,8 +9,6 @@ also append to keys that nothing overwrites. To see a run find duplicates, use
 `python -m tests.chaos.run --idempotency-key drop`, or `change`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode

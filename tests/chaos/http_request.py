@@ -3,8 +3,6 @@
 HTTP libraries repeat a PUT or a DELETE by themselves if its connection breaks, which a history would not show.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field

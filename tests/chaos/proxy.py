@@ -6,8 +6,6 @@ firewall or a broken switch would. Blocked bytes wait unread and neither end is 
 drops everything.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.chaos.socket_owner import OwnerLookup

@@ -9,8 +9,6 @@ duplicated or stale, or if the cluster does not recover when the faults stop. Th
 converge, and the processes' logs are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import faulthandler

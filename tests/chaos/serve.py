@@ -4,8 +4,6 @@ So a replica that was down, or whose table file was corrupted, needs a snapshot 
 write load.
 """
 
-from __future__ import annotations
-
 from shardkv.cli.main import main
 from shardkv.raft.replica import ReplicaOptions
 

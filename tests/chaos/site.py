@@ -3,8 +3,6 @@
 Every wait here has a timeout and reports what was missing, so that a run also ends on a busy machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

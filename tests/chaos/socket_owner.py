@@ -7,8 +7,6 @@ Only the processes' file descriptors show which process owns a socket. One scan 
 before it, and scans are limited to a small share of the time, however busy the machine is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

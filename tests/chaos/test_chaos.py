@@ -2,8 +2,6 @@
 waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -5,8 +5,6 @@ calls, so that it often falls into a commit. Each transaction appends its number
 is right if both keys are equal, no number occurs twice, and no call that has returned is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -5,8 +5,6 @@ may have taken effect at any time after its call, or never. See G. Lowe, "Testin
 and Wing & Gong (1993).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

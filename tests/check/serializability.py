@@ -16,8 +16,6 @@ A call on one key is a transaction of one operation. A range read is a read of e
 range, including absent ones. An unanswered call counts if one of its versions exists.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

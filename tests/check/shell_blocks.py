@@ -5,8 +5,6 @@ lines below it. Numbers, times and ids are not compared, and `…` matches any t
 block shows an error, which is a line that begins with `shardkv: `.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The project's source files as the layout tests read them: their syntax trees and their imports."""
 
-from __future__ import annotations
-
 import ast
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Applies the rules of the layout (`tests/check/layout.py`) to every file, and to planted violations."""
 
-from __future__ import annotations
-
 import tomllib
 from graphlib import TopologicalSorter
 

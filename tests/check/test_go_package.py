@@ -1,7 +1,5 @@
 """Each .proto file that the package ships has the option `go_package`, without which `protoc-gen-go` fails."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import kv_pb2

@@ -1,7 +1,5 @@
 """Each large package opens with a map, deploy/ has one too, and the files that they name exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lists all commands of the command line, and runs them in the test process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

@@ -1,7 +1,5 @@
 """The fields of a command's JSON output, and those that its help promises."""
 
-from __future__ import annotations
-
 import re
 
 import click

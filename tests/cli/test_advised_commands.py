@@ -1,7 +1,5 @@
 """Every command that a message, a help text, an alert or the manual names exists, and has those options."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """When the controllers fail, a command's error says what they replied, and whether its change may happen."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from random import Random

@@ -4,8 +4,6 @@ Every command's JSON has the fields in its help. It is all one test, because sta
 than the commands.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The help of every command has an example. `tests/manual/test_docs.py` checks that each can be parsed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

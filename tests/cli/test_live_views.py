@@ -1,7 +1,5 @@
 """What people look at in a terminal: the bars and the plot of `bench`, and the keyboard in `top`."""
 
-from __future__ import annotations
-
 import io
 import os
 import pty

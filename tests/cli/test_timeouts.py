@@ -1,7 +1,5 @@
 """Every command ends by its `--timeout`. The commands come from click's tree, so a new one is tested too."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Runs the README's program and its tour as printed, beside the command of `make up`."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A clerk in front of a single group, in virtual time, for tests that decide the fate of each frame."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from random import Random
 

@@ -4,8 +4,6 @@ Everything except the network and the log is real: frames, admission control, ap
 a test can lose a request or its reply, or reorder frames, and check how the clerk reacts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

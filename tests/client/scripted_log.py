@@ -1,7 +1,5 @@
 """A fake group whose change log is a script of replies."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv.client import AsyncShardClerk

@@ -4,8 +4,6 @@ Unlike those of `timed_calls.py`, each use has keys of its own, so that many can
 name begins with the method that it measures.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Transactions and snapshots whose callers are interrupted, or never end them, hold up nothing for long."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from contextlib import AsyncExitStack

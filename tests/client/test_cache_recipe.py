@@ -1,7 +1,5 @@
 """The cache of examples/cache.py: one caller loads, and the others wait for the value."""
 
-from __future__ import annotations
-
 import runpy
 import threading
 from concurrent.futures import ThreadPoolExecutor

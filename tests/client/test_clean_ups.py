@@ -1,7 +1,5 @@
 """A call does not outlast its deadline to clean up. The clean-up continues, and `close` gives it a chance."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

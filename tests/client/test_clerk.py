@@ -1,7 +1,5 @@
 """Tests the clerk's batching, routing and errors, and that it retains nothing of calls that have ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Counters: incr and put_if_absent take effect once, and return the right values, also in batches."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Creating a clerk from arguments, a URL or the environment, and the errors if these are wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

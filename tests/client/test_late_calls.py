@@ -4,8 +4,6 @@ A first run of each call measures its round trips. Then it runs once for each of
 off at that point. Its first requests are slow, so a later step that got a fresh timeout would end late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from contextlib import suppress

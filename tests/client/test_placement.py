@@ -1,7 +1,5 @@
 """No result or error of a call depends on whether its keys are in one group or in several."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """The usual rate limiter, `incr` and then `expire` on one key, in a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`exists`, `pop` and `put(keep_ttl=True)`, which are the clerk's EXISTS, GETDEL and SET KEEPTTL."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """Each retry loop of a clerk follows redirects, pauses between attempts, and gives up for the right reason."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The ranges of a snapshot of given keys fit into one request, and stay close to those keys."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

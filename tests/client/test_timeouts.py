@@ -1,7 +1,5 @@
 """Every public call of a clerk ends by its timeout. The calls are in `timed_calls.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """On every write path, the error for a value that is neither bytes nor text points to codecs."""
 
-from __future__ import annotations
-
 from inspect import isawaitable
 
 import pytest

@@ -1,7 +1,5 @@
 """Conditional writes on the versions of keys, in clerks, namespaces and gRPC, on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

@@ -1,7 +1,5 @@
 """Versions in transactions, snapshots and batches, and locks in one-shot transactions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

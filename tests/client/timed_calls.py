@@ -1,7 +1,5 @@
 """One use of each public call of a clerk, by the kind of its timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 

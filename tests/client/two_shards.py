@@ -1,7 +1,5 @@
 """Two shards of a fake group, which a clerk can be made to take for two groups."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from shardkv.client.core.transport.router import Router

@@ -1,7 +1,5 @@
 """Helpers for transactions over all shards of a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.shardctrler.shardctrler_pb2 import AdminRequest

@@ -1,7 +1,5 @@
 """Corrupts the files of real replicas, and waits until the corruption is found and repaired."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

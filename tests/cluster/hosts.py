@@ -1,7 +1,5 @@
 """Several hosts on one machine, as network namespaces."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Starts replicas as real processes, and waits for them."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Fills a simulated cluster with keys, and inspects its shards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Replicas are replaced by others at new addresses, and clients, groups and admins find them by themselves."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import permutations

@@ -1,7 +1,5 @@
 """The times of log entries in a simulated cluster with one wrong clock."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -2,8 +2,6 @@
 automatically.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ Three hosts each run a controller and a replica of two groups, like three machin
 client. All use mutual TLS, each with a certificate for its own address.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """On real processes, every kind of watcher passes a small transaction on very large values."""
 
-from __future__ import annotations
-
 import json
 import time
 from http.client import HTTPConnection

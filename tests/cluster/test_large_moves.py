@@ -1,7 +1,5 @@
 """A shard that is large enough for SST files moves between real processes, some of which are killed."""
 
-from __future__ import annotations
-
 import time
 from math import inf
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The controllers finish an upgrade by themselves, unless a member blocks that or an operator holds it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from functools import partial, wraps

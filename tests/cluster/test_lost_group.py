@@ -1,7 +1,5 @@
 """A group loses all of its disks, and its number is used again, with real processes."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from datetime import UTC, datetime

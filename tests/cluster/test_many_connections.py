@@ -1,7 +1,5 @@
 """Group commit at a real server: the calls of users on many connections keep their own permissions."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Changes of a group's members with real processes: replicas are added, replaced, promoted and removed."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Large requests and replies cross a narrow link, although each takes longer than the limit of an attempt."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """End-to-end tests with real processes, disks and commands, which are killed, restarted and misused."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import re

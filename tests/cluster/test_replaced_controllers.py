@@ -1,7 +1,5 @@
 """With real processes: every part of a cluster finds controllers that were all replaced."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

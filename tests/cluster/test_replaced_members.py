@@ -1,7 +1,5 @@
 """Every controller and replica can be replaced, and a replica that cannot make progress loses its clients."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Retained changes with real processes: a stopped consumer misses nothing, also with a released clerk."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

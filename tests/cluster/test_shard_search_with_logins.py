@@ -1,7 +1,5 @@
 """On a real cluster with access control, a user with one prefix finds a shard whose target is dead."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Tests shard migration between groups, with the scenarios of MIT 6.824 lab 4B and its challenges."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -1,7 +1,5 @@
 """A frozen or unreachable replica delays a backup, a check or a restore only briefly, and errors name it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Of the pairs of faults and the bulk transfers, only a few run here. `tests/sim/slow_sweep.py` prints them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

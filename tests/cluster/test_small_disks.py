@@ -1,7 +1,5 @@
 """Simulated clusters on small disks: relief of a full group, a leave that cannot fit, and failing snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

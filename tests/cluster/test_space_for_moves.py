@@ -1,7 +1,5 @@
 """A shard moves to a group without enough disk space, on real file systems: it is served all the time."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

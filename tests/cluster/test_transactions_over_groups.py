@@ -1,7 +1,5 @@
 """Tests two-phase commit across groups, in whole simulated clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections.abc import Awaitable

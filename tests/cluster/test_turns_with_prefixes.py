@@ -1,7 +1,5 @@
 """Turns over real connections, for a user with key prefixes."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Upgrades the processes of a cluster, and waits for their feature levels."""
 
-from __future__ import annotations
-
 import time
 
 from bench.live import LiveCluster

@@ -3,8 +3,6 @@
 Run as a program, it prints that release's commit, with which `make bench-guard` compares.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import suppress

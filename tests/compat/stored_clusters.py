@@ -4,8 +4,6 @@
 that had the old one.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import lzma

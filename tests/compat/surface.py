@@ -9,8 +9,6 @@ The list has only what the manual shows. `test_stored.py` pins the file formats,
 protobuf messages that are internal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """An upgraded server forwards gRPC calls to a group of an earlier release, and both deduplicate alike."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

@@ -1,7 +1,5 @@
 """Older versions reject a directory whose feature level was upgraded, and can open any other."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Shards move between a group of the last release and one at the newest feature level."""
 
-from __future__ import annotations
-
 from math import inf
 from random import Random
 

@@ -1,7 +1,5 @@
 """The phrases that released clients and servers parse. Rewording one breaks a cluster of mixed versions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A recovery restarts the copy at a target of the last release."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.live import LiveCluster

@@ -1,7 +1,5 @@
 """An upgrade can change the host names of a cluster, as a switch between Kubernetes manifests does."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """The data directories and backups of earlier releases open without loss (`docs/formats.md`)."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from pathlib import Path
 

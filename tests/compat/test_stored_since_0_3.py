@@ -4,8 +4,6 @@
 higher only if the stored ones were read.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from pathlib import Path

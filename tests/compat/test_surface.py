@@ -1,7 +1,5 @@
 """A program that follows the manual keeps working: nothing leaves the public surface (`docs/formats.md`)."""
 
-from __future__ import annotations
-
 import pytest
 
 import client

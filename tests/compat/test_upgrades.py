@@ -1,7 +1,5 @@
 """Rolling upgrades (`docs/formats.md`): clients and servers of the last release work with ours."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -6,8 +6,6 @@ A script may also raise Unreachable, or be a coroutine function that waits first
 None is passed on to the dialer `behind` it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable
 

@@ -1,7 +1,5 @@
 """The timeout of calls to a real gRPC server, and the trailers of those that fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

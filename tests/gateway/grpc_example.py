@@ -1,7 +1,5 @@
 """Installs the Node client in examples/grpc_node/, and checks its output."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

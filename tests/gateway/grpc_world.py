@@ -1,7 +1,5 @@
 """The gRPC service of the replicas of a simulated cluster, with real gateways, called without gRPC itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from random import Random

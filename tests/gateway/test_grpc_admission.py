@@ -1,7 +1,5 @@
 """Frames and gRPC calls are admitted by the same rules. One table tests both front ends."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The gRPC call `Batch`, in a simulated cluster."""
 
-from __future__ import annotations
-
 from itertools import product
 from unittest import mock
 

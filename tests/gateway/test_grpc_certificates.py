@@ -2,8 +2,6 @@
 token, which learns the right address from a trailer.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from functools import partial

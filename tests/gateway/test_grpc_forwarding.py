@@ -2,8 +2,6 @@
 repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """A gRPC write is applied once under its identity, and no other request is mistaken for its repetition."""
 
-from __future__ import annotations
-
 from contextvars import copy_context
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The keepalive settings of the gRPC guide: servers accept them, and they reveal a silent machine."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Long gRPC calls at real processes: many watches on a channel, idle watches behind a proxy, and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

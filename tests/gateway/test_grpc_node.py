@@ -2,8 +2,6 @@
 leader and a move.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The clients that examples/grpc_node/connect.js creates: their TLS, field names, watches and connections."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

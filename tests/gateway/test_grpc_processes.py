@@ -1,7 +1,5 @@
 """gRPC calls at real processes: forwarding with logins, the reasons of errors, and the public .proto files."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

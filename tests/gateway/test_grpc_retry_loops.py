@@ -1,7 +1,5 @@
 """The clerk and the gRPC dispatcher each have a retry loop. Both get every reply that a group can give."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The pool of gRPC servers starts with the first connections, and has one limit of concurrent calls."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

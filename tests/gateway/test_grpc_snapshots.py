@@ -1,7 +1,5 @@
 """Read snapshots over gRPC, in a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import cycle
 

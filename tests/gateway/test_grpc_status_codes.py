@@ -1,7 +1,5 @@
 """gRPC calls fail with the status codes and reasons of version 0.4, on which programs depend."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NoReturn
 from unittest import mock

@@ -2,8 +2,6 @@
 has a reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -13,8 +13,6 @@ ends, as the kernel would.
 When a test worker ends, even by SIGKILL, its nursery kills every process that its tests have left running.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import fcntl

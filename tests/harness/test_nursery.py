@@ -1,7 +1,5 @@
 """A process from the nursery is like any other: arguments, files, environment, signals and exit status."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Files with sectors that the disk cannot read: real ones, on a loop device with a truncated backing file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

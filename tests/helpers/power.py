@@ -7,8 +7,6 @@ are lost, as with Linux's page cache (fsyncgate). The real files are what a kill
 builds what a power loss leaves.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Starts a real `redis-server` on loopback for a test, or skips the test if there is none."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

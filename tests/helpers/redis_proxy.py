@@ -1,7 +1,5 @@
 """A Redis proxy in front of a test cluster that is already running."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import time

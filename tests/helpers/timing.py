@@ -1,7 +1,5 @@
 """Reads the clocks for a test: the duration of a call, and a time that separates two writes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

@@ -1,7 +1,5 @@
 """Clients of the HTTP proxy, and a proxy process for a cluster that is already running."""
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The formats of `load` and `dump`: each file gives its exact data, or an error with line and cause."""
 
-from __future__ import annotations
-
 import bz2
 import csv
 import gzip

@@ -1,7 +1,5 @@
 """`load` and `dump` against a cluster. `test_file_formats.py` has the formats."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import io

@@ -1,7 +1,5 @@
 """`load --from` against real Redis servers: standalone, with ACLs, with TLS, and as a cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

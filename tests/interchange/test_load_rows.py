@@ -1,7 +1,5 @@
 """`load --row-key` stores each row of a table as a JSON object, or names the line and the cause."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """Tables load in the forms that common programs write. An ambiguous one gets a remedy that works."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Both sides of the limits of transactions, in simulated clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """`up` and `down` include all members of the cluster, even those that were started by hand."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

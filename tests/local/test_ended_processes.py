@@ -1,7 +1,5 @@
 """A process counts as running until its port is free, because a restart needs the port."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The ports that a search has found stay reserved until the servers of the new cluster bind them."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """A throwaway cluster ends with the process that has started it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The rows of the clerk. The blocking clerk is generated from the asynchronous one, and stands for both."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """The parts of the table: its conditions (the columns), its rows, and what a cell can say."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum

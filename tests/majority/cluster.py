@@ -1,7 +1,5 @@
 """What the rows of the table need from a cluster, whether it is simulated or real."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The rows of the command line. They run in this order, and each leaves the data set as it has found it."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ A cell that says WORKS holds if the row has the right result. A cell that names 
 comes quickly, has that kind, cause and advice, and leaves the cluster as it was, and if its advice then works.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

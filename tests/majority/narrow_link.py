@@ -4,8 +4,6 @@ The clients' name resolution leads from 127.0.X.Y to 127.1.X.Y, where a proxy li
 servers reach each other directly. As a program, this module runs a command behind the link of another process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The rows that need real processes: for TLS, for logins, or because the command starts or stops some."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

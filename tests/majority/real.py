@@ -1,7 +1,5 @@
 """Clusters of real processes for the table. They add TLS, logins, and the commands that start processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -4,8 +4,6 @@ The test's thread is the only one. Whenever a client would block, the world runs
 the clients' clocks show virtual time, and the same rows run here and against real processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """A clerk that reaches every replica except the leaders can read, but not write (docs/guarantees.md)."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.client import ShardKVError

@@ -1,7 +1,5 @@
 """The other sides of the table's refusals, and those of its real processes that the simulator can show."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -4,8 +4,6 @@ The table's rows are in `commands.py`, `processes.py` and `calls.py`, and `judge
 Set MAJORITY_SEED to vary the simulations.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import chdir
 from functools import cache

@@ -1,7 +1,5 @@
 """Runs the commands of docs/benchmarking.md with short loads. It checks their output, but never a speed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The route of a new operation in CONTRIBUTING.md names files and identifiers that exist."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

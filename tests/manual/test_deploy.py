@@ -1,7 +1,5 @@
 """The deployment files use options that exist, and their probes work."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """mypy accepts the Python blocks of a new user's first pages, and infers the types of typed values."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The programs in examples/ work on a real cluster, and pyright and jedi understand the client's types."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import shutil

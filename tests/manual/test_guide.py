@@ -5,8 +5,6 @@ A page starts with an empty cluster and no names. Only the addresses of `make up
 must have the value that the comment behind it shows.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """The recipes in the docs behave over time as their text says. They run on the simulator's clock."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

@@ -3,8 +3,6 @@
 `make lint` checks that the pages are current. These tests find the names in other ways than the generators do.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import json

@@ -3,8 +3,6 @@
 A page that does not begin with `shardkv up` runs in the directory of a new local cluster.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

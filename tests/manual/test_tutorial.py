@@ -1,7 +1,5 @@
 """Runs docs/tutorial.md as printed, in one shell. Only the ports differ, and the installation is a stub."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Bugs that make an old cluster cost more than a new one."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.backup.archiving.roster import Roster

@@ -1,7 +1,5 @@
 """Bugs in backups, the archive and restores."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.backup.archiving.admission import Admission

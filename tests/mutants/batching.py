@@ -1,7 +1,5 @@
 """Bugs in group commit and in batched gets."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from functools import partial

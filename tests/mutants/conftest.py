@@ -1,7 +1,5 @@
 """Rejects a mutant that was "found" only because its patch no longer fits the production code."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

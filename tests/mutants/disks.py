@@ -1,7 +1,5 @@
 """Bugs in durability and integrity: checkpoints, log segments, snapshots, identities and memberships."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bugs that keep data right, but make it unreachable while a fault lasts."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

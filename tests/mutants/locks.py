@@ -1,7 +1,5 @@
 """Bugs in locks: in the clerks that hold them, and in the queue of waiters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

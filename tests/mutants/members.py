@@ -1,7 +1,5 @@
 """Bugs that show when members are replaced, or when a replica cannot make progress."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.access.peer_users import PeerUsers

@@ -1,7 +1,5 @@
 """Bugs in work queues."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.client._async.queues import AsyncQueue

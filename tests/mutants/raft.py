@@ -1,7 +1,5 @@
 """Bugs in elections, replication, snapshots and storage of one Raft group."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """Bugs in the closing check of read fences."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.server.reads.read_fences import ReadFenceService

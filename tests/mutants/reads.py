@@ -1,7 +1,5 @@
 """Bugs in linearizable reads, leases and changes of the membership."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The bugs that versions 0.11 and 0.12 have in the recovery of groups."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.server.migration.service import MigrationService

@@ -1,7 +1,5 @@
 """Bugs in session entries (deduplication), replicated time, the order of writes, operations and ranges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

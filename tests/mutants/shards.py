@@ -1,7 +1,5 @@
 """Bugs in deduplication, shard migration, configurations and incarnations."""
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import replace
 

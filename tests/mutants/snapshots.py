@@ -1,7 +1,5 @@
 """Bugs in the write barriers of read snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

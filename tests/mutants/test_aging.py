@@ -1,7 +1,5 @@
 """The census of `tests/aging/` finds each bug that makes an old cluster costly."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.aging.census import find_growth

@@ -1,7 +1,5 @@
 """`tests/sim/soaks/backup_soak.py` finds each bug in `backups.py`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mutants import backups

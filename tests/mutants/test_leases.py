@@ -1,7 +1,5 @@
 """Each planted violation of a rule of `tests/sim/soaks/lease_soak.py` is found by the check of that rule."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mutants import locks

@@ -1,7 +1,5 @@
 """The liveness mode finds each planted outage, in a cell that passes without it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.majority.liveness import cells, long_cells, soak

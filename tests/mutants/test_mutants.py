@@ -7,8 +7,6 @@ too rare for random walks: one named test has to fail. `python -m tests.mutants.
 seeds each mutant took, and the `first_seed` with which it takes only one.
 """
 
-from __future__ import annotations
-
 import inspect
 import shutil
 import sys

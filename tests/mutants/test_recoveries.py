@@ -1,7 +1,5 @@
 """The simulation of disasters finds each fault that an earlier release had after a recovery or a loss."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mutants import recoveries

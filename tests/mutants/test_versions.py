@@ -1,7 +1,5 @@
 """Each planted violation of a rule in `tests/sim/workloads/versions.py` is found by the check of that rule."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.helpers.cases import cases

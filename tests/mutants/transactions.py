@@ -1,7 +1,5 @@
 """Bugs in transactions, from their bodies to the state machine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Bugs in the versions of keys, in conditional writes, and in the change log."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.client.txn.atomic import AtomicBuilder

@@ -1,7 +1,5 @@
 """Bugs in watches: in the change buffer of replicas, and in what they report."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """A replica refuses to start beside a member from which there is no rolling upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the records of an audit log."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

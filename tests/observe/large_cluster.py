@@ -1,7 +1,5 @@
 """A double of a large cluster of nodes. It is a `Dialer` that serves the calls of an overview."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

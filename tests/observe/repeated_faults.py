@@ -1,7 +1,5 @@
 """Faults that many groups report at once, as fields of a `ReplicaStatus`. Their figures depend on `number`."""
 
-from __future__ import annotations
-
 from shardkv.wire.status import (
     CatchUp,
     Certificates,

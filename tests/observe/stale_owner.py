@@ -1,7 +1,5 @@
 """Brings a cluster into a state in which version 0.11 could leave two groups serving a shard."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

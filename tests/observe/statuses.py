@@ -1,7 +1,5 @@
 """Builds overviews from status documents, as replicas send them, such as that of a small healthy cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The shipped alerts fire while a problem lasts and no longer, and like the dashboard keep clusters apart."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

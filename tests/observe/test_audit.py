@@ -1,7 +1,5 @@
 """Tests that unauthenticated callers can neither flood the audit log or the ordinary log, nor forge a line."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Brief statuses lead to the same conclusions as full ones, at a cost that does not grow with the shards."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A poll of a group waits only briefly for a follower that the leader reports as silent."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

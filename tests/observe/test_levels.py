@@ -1,7 +1,5 @@
 """Nodes and the archiver block a rise of the feature levels, although they are members of no group."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """The load generator: its histogram, its workloads, its figures, and the command on a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

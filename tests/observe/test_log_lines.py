@@ -1,7 +1,5 @@
 """The log lines about changes of the cluster: one line for each change, with numbers."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

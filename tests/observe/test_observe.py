@@ -1,7 +1,5 @@
 """The operator's view of a running cluster: metrics, health, logs, and options from a file."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """What an overview concludes from the statuses of replicas, which are not a consistent snapshot."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.shardctrler.shard_map import Config

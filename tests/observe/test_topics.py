@@ -1,7 +1,5 @@
 """Problems and notes are grouped and filtered by their data, whatever their sentences say."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.observe.diagnosing.diagnosis import notes, problems

@@ -1,7 +1,5 @@
 """The controller's web page in a real browser: its contents, and live updates during a join."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

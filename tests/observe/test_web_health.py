@@ -1,7 +1,5 @@
 """The health verdict and the load history of the web page, without a browser."""
 
-from __future__ import annotations
-
 import asyncio
 import colorsys
 import re

@@ -1,7 +1,5 @@
 """The package's wheel, as a fixture for the tests of the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

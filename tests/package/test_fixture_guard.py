@@ -1,7 +1,5 @@
 """The pytest fixtures fail a test if an earlier `from_env()` has named another cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The pytest fixtures isolate the tests of an application, with any plugin for asyncio or with none."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

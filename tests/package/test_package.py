@@ -1,7 +1,5 @@
 """Without extras, the package is the client, and any other command names the extra to install."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The throwaway cluster for applications' tests, used as an application would."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Builds the package from a copy of the checkout, because a build leaves files behind."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

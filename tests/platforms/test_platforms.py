@@ -4,8 +4,6 @@ Both imitations test the clerks, locks, transactions and watches. That of macOS 
 gRPC, and that of Windows some data commands.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Under `ulimit -v`, a cluster either works or reports that the limit is too low."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

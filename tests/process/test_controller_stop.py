@@ -1,7 +1,5 @@
 """A controller saves its state when it is stopped, so that its next start has little to replay."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

@@ -2,8 +2,6 @@
 without lost writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

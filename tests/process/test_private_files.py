@@ -2,8 +2,6 @@
 corrected.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

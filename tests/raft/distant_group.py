@@ -1,7 +1,5 @@
 """A simulated group whose replicas are a fixed RTT apart."""
 
-from __future__ import annotations
-
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.world import in_world
 

@@ -1,7 +1,5 @@
 """Memberships and messages that carry incarnations."""
 
-from __future__ import annotations
-
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendEntries, Envelope, RequestVote
 

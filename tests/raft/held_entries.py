@@ -1,7 +1,5 @@
 """Keeps a replica from applying its committed entries."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.raft.replica import Replica

@@ -1,7 +1,5 @@
 """A replicated clock whose wall clock and monotonic clock the test sets."""
 
-from __future__ import annotations
-
 from shardkv.raft.protocol.clock import ReplicatedClock
 
 START_MS = 1_700_000_000_000

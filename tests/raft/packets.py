@@ -1,7 +1,5 @@
 """Builds the packets in which Raft messages travel."""
 
-from __future__ import annotations
-
 import google_crc32c
 
 from shardkv.raft.protocol.messages import Envelope, Message

@@ -9,8 +9,6 @@ Unless a test sets `tick_seconds`, the replica gets no ticks, and so does only w
 has a core without a driver, and `tests/sim/raft/group.py` has whole groups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

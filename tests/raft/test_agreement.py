@@ -1,7 +1,5 @@
 """Log replication: MIT 6.824 lab 2B, and figures 7 and 8 of the Raft paper."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """What a replica does while committed entries wait for its service to prepare them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

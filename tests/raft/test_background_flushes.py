@@ -1,7 +1,5 @@
 """When a replica flushes its state to compact its log, and what may happen while it does."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

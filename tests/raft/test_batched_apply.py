@@ -1,7 +1,5 @@
 """A follower applies small entries in batches, unless a caller waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

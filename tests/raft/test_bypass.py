@@ -2,8 +2,6 @@
 progress, as behind a proxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

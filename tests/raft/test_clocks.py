@@ -1,7 +1,5 @@
 """A group's replicated time follows its leader's clock, despite wrong wall clocks and changes of leader."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Compaction of a leader's log: it keeps what live followers still need, within limits."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Persistence and snapshots: MIT 6.824 labs 2C and 2D."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from itertools import permutations

@@ -1,7 +1,5 @@
 """What a follower drops when its disk is full, or when too many of its entries wait to be applied."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

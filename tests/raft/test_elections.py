@@ -1,7 +1,5 @@
 """Leader election: MIT 6.824 lab 2A, and the extensions in the Raft thesis."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A replica that has stopped, on request or after a fault, ends all waiting calls and does nothing more."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import weakref

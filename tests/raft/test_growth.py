@@ -1,7 +1,5 @@
 """The cost of an idle group does not depend on the number of groups."""
 
-from __future__ import annotations
-
 import asyncio
 from statistics import median
 

@@ -2,8 +2,6 @@
 late.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A disk that is running out of inodes counts as short of space."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A group in virtual time: leadership transfer, follower reads, slow and failing disks, and log retention."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A leader's lease ends when it tells a successor to campaign, because that election ignores lease promises."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

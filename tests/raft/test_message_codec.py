@@ -2,8 +2,6 @@
 rejected.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import google_crc32c

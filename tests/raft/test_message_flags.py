@@ -1,7 +1,5 @@
 """The flags that the wire format packs into other fields, and the errors for malformed batches."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Fuzzing of Raft messages: arbitrary input from a peer stops no replica, and changes no committed entry."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The parts of the Raft driver, each without a node."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -2,8 +2,6 @@
 write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests that the preferred leader leads whenever it can, and that the group works without it otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.raft.leadership.preference import CHECK_SECONDS, keep_preferred_leader

@@ -1,7 +1,5 @@
 """Quiescence: an idle group sends rare heartbeats, and still detects an unreachable leader or a lost quorum."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope

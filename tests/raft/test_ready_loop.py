@@ -1,7 +1,5 @@
 """The driver's Ready loop: which events cause work, how writes and entries are batched, and what it reports."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """How proposals and read barriers end, and when a follower sends its clients elsewhere."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the session entries that deduplicate writes, and the exact times at which they expire."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -1,7 +1,5 @@
 """Thrifty replication: a follower that commits do not need gets its entries in batches."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

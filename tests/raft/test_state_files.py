@@ -1,7 +1,5 @@
 """Tests how an `InMemoryMachine` saves, receives and recovers its state, and the file format that it uses."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

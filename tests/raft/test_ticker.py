@@ -1,7 +1,5 @@
 """When the ticker wakes up, and how many ticks it then delivers. A tick lasts one second."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an idle replica rarely wakes up, and that no tick is lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Which stream the transport uses for each peer, and whose batches it accepts. All streams are doubles."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

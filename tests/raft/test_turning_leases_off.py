@@ -1,7 +1,5 @@
 """A replica that restarts without leases keeps the promise of its last run, and makes no new one."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

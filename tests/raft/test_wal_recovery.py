@@ -3,8 +3,6 @@
 A flipped bit fails a checksum (`test_wal.py`). Most logs here have valid checksums and impossible contents.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Tests when the WAL creates, records, closes and removes its segments, on a simulated disk."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from random import Random

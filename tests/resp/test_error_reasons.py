@@ -1,7 +1,5 @@
 """The proxy decides by the reason that a clerk's error carries, and not by the text of the error."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Makes simulated replicas report the feature levels of other releases, and raises a group's level."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs a scenario against one scripted group with four shards."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from random import Random
 

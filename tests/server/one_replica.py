@@ -1,7 +1,5 @@
 """A replica without Raft or a network, for direct tests of a group's services."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager

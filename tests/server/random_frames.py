@@ -4,8 +4,6 @@ Each frame comes with whether a healthy leader batches it. That follows from how
 not depend on the server's parsers.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A leader that must resolve prepared transactions while the other participant's group is dead."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Makes a simulated cluster retain changes, and reads them from its change logs."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv import Synced

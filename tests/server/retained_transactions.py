@@ -1,7 +1,5 @@
 """A simulated cluster that retains all changes, and transactions across two of its groups."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from tests.server.retained_changes import passed_time, retain

@@ -1,7 +1,5 @@
 """Builds frames of operations."""
 
-from __future__ import annotations
-
 from shardkv.wire.kv import frames
 
 

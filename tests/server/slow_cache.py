@@ -1,7 +1,5 @@
 """A block cache whose reads take as long as the test says, for a state machine's prefetcher."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.storage.prefetch import Prefetcher

@@ -1,7 +1,5 @@
 """Limits the writes per second of a simulated leader."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.raft.protocol.messages import Entry

@@ -2,8 +2,6 @@
 dead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from types import SimpleNamespace

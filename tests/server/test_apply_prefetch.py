@@ -3,8 +3,6 @@
 Prefetching parses the entries, so an exception there would stop every replica at the same entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """Work between groups goes on while links between their replicas stay broken, and no leadership moves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import product

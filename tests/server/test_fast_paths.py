@@ -5,8 +5,6 @@ transport. The second gets the same bytes through `handle`, with batching turned
 states must be equal, apart from the times.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """No timer or background task writes to a FULL disk, where a failed write would stop the replica."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

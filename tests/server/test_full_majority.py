@@ -1,7 +1,5 @@
 """A group or the controllers keep serving reads while a majority of their disks is FULL, whoever leads."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

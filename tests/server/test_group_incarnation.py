@@ -4,8 +4,6 @@ Without it, a group that has lost all of its disks would return empty and report
 gid would leave shards stuck. The mutants in `tests/mutants/test_mutants.py` reproduce both.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

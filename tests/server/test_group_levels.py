@@ -1,7 +1,5 @@
 """A group rises to the floor by itself, begins at its cluster's level, and goes higher only on request."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from unittest import mock

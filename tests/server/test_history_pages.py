@@ -1,7 +1,5 @@
 """Single replies of `kv.history` and `kv.watch` that come from the change log: their bounds and their gaps."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

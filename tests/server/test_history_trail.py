@@ -1,7 +1,5 @@
 """`history` in simulated clusters: it lists whole transactions, and needs only the holders of the keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Watches, mirrors, `history` and `undo` pass an entry whose changes do not fit into one message."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest import mock
 

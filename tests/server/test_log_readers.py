@@ -1,7 +1,5 @@
 """What a replica knows about the readers of its log, what it keeps for them, and who waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from types import SimpleNamespace

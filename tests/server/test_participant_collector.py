@@ -1,7 +1,5 @@
 """A leader deletes committed participants as fast as short-lived clerks leave them, but none that is needed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

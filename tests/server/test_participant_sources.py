@@ -1,7 +1,5 @@
 """Transaction recovery asks the source of a move about a participant, if the shard's owner does not reply."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Counters and ranges: incr, put_if_absent, delete_range, count, reverse scans and keys-only scans."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import nullcontext

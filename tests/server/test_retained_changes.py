@@ -1,7 +1,5 @@
 """The change log in simulated clusters: resumed watches, previous values, the history, and trimming."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 

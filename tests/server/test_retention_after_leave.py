@@ -1,7 +1,5 @@
 """A group that has left keeps serving its retained changes, and is needed until they have expired."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Retained changes when a group is unreachable, or has joined below the level that has a change log."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

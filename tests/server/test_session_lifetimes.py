@@ -1,7 +1,5 @@
 """For how long a write with an identity is remembered while shards move and the times of groups differ."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

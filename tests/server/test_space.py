@@ -1,7 +1,5 @@
 """Disks run full: the group becomes read-only before that, reports it, and continues when there is space."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

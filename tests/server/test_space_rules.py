@@ -1,7 +1,5 @@
 """When a replica trims retained changes or compacts for disk space, and what it knows of the other disks."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from types import SimpleNamespace

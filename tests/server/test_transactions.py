@@ -1,7 +1,5 @@
 """Transactions in one group, from the clerk to the state machine: all or nothing, exactly once, in order."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import pickle

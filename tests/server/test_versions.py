@@ -1,7 +1,5 @@
 """Versions of keys at a group's server: admission, feature levels, reads and restores."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

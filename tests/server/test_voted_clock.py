@@ -1,7 +1,5 @@
 """The vote of the clocks, and the encoding of the cluster time in frames."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.server.cluster_time.voted_clock import Reading, VotedClock

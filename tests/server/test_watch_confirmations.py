@@ -1,7 +1,5 @@
 """Which replies confirm a watch, and so how old the values of a mirror with `max_age` can be."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from math import ceil

@@ -1,7 +1,5 @@
 """The proofs that confirm watches neither delay changes nor end many idle polls at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

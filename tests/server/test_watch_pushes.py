@@ -1,7 +1,5 @@
 """Watches whose polls stay open (partial replies), and whose watchers visit the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A reassignment drops a group's keys without an event. A watch notices that even if they have returned."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Shard maps and load reports for the tests of the balancer."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

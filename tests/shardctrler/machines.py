@@ -1,7 +1,5 @@
 """State machines of controllers without Raft: empty, with a large map, or driven by requests."""
 
-from __future__ import annotations
-
 from random import Random
 
 from bench.controllers.state import apply, join_of

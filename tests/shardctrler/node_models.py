@@ -1,7 +1,5 @@
 """Arranges and inspects the model of a cluster of nodes, in which every step succeeds at once."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from bench.node_planner import Model

@@ -1,7 +1,5 @@
 """A cluster of nodes at one instant, which a test arranges and then shows to the planner."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from shardkv.shardctrler import nodes_pb2 as pb

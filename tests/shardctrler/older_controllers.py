@@ -1,7 +1,5 @@
 """Makes controllers behave as if an earlier release had founded their cluster, or still ran on some of them."""
 
-from __future__ import annotations
-
 import contextlib
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Builds the groups, revocations and rebuilt maps that tests send to the controllers."""
 
-from __future__ import annotations
-
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.recovery.rebuild import plan_with_reassignment
 

@@ -4,8 +4,6 @@ A load model drives the planner for virtual hours (`tests/sim/models/balance_mod
 are here too. Each is a known mistake of other balancers, and one of these tests finds it.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Callable

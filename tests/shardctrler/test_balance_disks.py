@@ -1,7 +1,5 @@
 """Balancing by disk usage: full groups are relieved, data follows capacity, and shared disks count once."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from shardkv.shardctrler.balance.disks import Disk

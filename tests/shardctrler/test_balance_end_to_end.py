@@ -1,7 +1,5 @@
 """Tests the balancer end to end in the simulator: from sampled keys to the log, and back to the clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from unittest import mock

@@ -3,8 +3,6 @@
 In each scenario, keys are loaded in order, used at random, and deleted in order.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

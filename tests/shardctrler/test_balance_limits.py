@@ -1,7 +1,5 @@
 """Tests each condition that blocks a balancer operation, in a case where only that condition prevents it."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

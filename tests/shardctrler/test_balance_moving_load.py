@@ -1,7 +1,5 @@
 """The balancer and load that moves along its keys, as that of a queue does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that empty shards and pins mislead no rule of the balancer."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.shardctrler.balance.cooldowns import Cooldowns

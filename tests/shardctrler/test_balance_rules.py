@@ -2,8 +2,6 @@
 measured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from array import array

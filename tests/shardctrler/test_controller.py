@@ -1,7 +1,5 @@
 """Tests the shard controller with the scenarios of MIT 6.824 lab 4A, and with bad input."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """People see dates by the leader's wall clock, because the replicated clock stands still during a shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from random import Random

@@ -3,8 +3,6 @@
 Such a group still follows the old shard map.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

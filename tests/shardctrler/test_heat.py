@@ -1,7 +1,5 @@
 """Tests that the heat map of the load by key and time is bounded, complete, and hot where the load is."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from functools import partial

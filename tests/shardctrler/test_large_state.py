@@ -2,8 +2,6 @@
 results as in one piece.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from random import Random

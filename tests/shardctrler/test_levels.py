@@ -1,7 +1,5 @@
 """The controllers' feature level: that of a new cluster, and the rise to the floor under any fault."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from random import Random

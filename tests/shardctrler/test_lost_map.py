@@ -2,8 +2,6 @@
 absent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests that many clients at once cost a controller one encoding of the map, and few replies per step."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from unittest import mock

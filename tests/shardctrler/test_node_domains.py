@@ -1,7 +1,5 @@
 """Tests that the planner, the founding, the check of a decommission and `status` agree on safe placement."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the nodes' planner against a model in which every step succeeds at once."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

@@ -3,8 +3,6 @@
 In each scenario, group `n` begins with shard `n`, and shard 1 is on its way from group 1 to group 3.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests which shards a join, a leave and a rebalance move."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

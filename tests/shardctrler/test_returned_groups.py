@@ -1,7 +1,5 @@
 """Tests that a new controller leader learns of earlier outages from the groups' own reports."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

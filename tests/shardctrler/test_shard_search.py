@@ -1,7 +1,5 @@
 """A search reaches every previous owner of a shard, and its calls are bounded. The servers are doubles."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from itertools import pairwise

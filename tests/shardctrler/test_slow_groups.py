@@ -1,7 +1,5 @@
 """Tests that a group with a slow disk or too little CPU is drained, although its clients send it little."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine

@@ -15,8 +15,6 @@ Hours are measured by the controller's clock. If a new leader's clock jumps ahea
 which the log cannot detect.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections import Counter

@@ -6,8 +6,6 @@ wide transaction competes with narrow ones. No call may fail or be overtaken too
 client may delay the others only briefly, and the history must be strictly serializable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -5,8 +5,6 @@ readers call `read_atomic`, and run transactions that only read. Their holds are
 closing check has to notice a write. The lists of that workload never expire, so two further keys check expiry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

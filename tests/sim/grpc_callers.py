@@ -4,8 +4,6 @@ Each write appends a unique token to its keys, so the final values show how ofte
 run in simulated clusters (`python -m tests.sim.grpc_callers --seeds 100`), and in `make chaos`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence

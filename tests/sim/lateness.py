@@ -5,8 +5,6 @@ never more than `MAX_LATE_SECONDS` late. In two seeds out of three, shards migra
 time. Each migration may then add the time for which its shard was closed. Wall clocks are skewed and jump.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

@@ -6,8 +6,6 @@ give up, die or freeze. Clerks that ignore the queue may compete for the lock al
 or the shard migrates, either before the lock is released or while the waiters are being served.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack, suppress

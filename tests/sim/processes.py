@@ -1,7 +1,5 @@
 """The simulated process of a replica, and the settings of a simulated world."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from shardkv.raft.protocol.ready import Options

@@ -7,8 +7,6 @@ disorder than the timed simulations produce, at a hundredth of their cost, so th
 that need one particular order. `tests/sim/raft/cores.py` executes and checks each step.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from dataclasses import replace
 from itertools import accumulate

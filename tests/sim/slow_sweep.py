@@ -5,8 +5,6 @@ replicas remember of the past keeps them from handling the present. In a bulk tr
 and have equal uplinks, so the leader should stay. `tests/cluster/test_slow_parts.py` runs a few of the cells.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from functools import partial

@@ -7,8 +7,6 @@ barriers, which are migrations, splits, merges, dead clerks, new leaders, restar
 has all others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -4,8 +4,6 @@ Each planted bug has the seed of a walk that exposes it. `python -m tests.sim.te
 those seeds again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 import pytest

@@ -6,8 +6,6 @@ cannot hide a problem: no participant may stay prepared, and no clerk may wait. 
 serializability.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from random import Random

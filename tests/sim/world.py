@@ -5,8 +5,6 @@ disk and network are simulated, and all randomness comes from one seed. `tests/s
 the replicas at every step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """An `Expiry` without a state machine, so that a test controls its shards, its locks and its time."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv import shardkv_pb2 as pb

@@ -1,7 +1,5 @@
 """A group's transactions without a state machine, so that a test sees their replies, charges and reads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The state machine of group 1, with a log that the test writes and an engine that records its work."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv import shardkv_pb2 as pb

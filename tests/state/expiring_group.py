@@ -1,7 +1,5 @@
 """A state machine whose time the test controls, for keys that expire."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv.state import commands

@@ -4,8 +4,6 @@
 tree.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from random import Random
 

@@ -1,7 +1,5 @@
 """Reads pages of the history from the change log of a restarted state machine."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.server.history import read_history

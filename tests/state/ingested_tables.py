@@ -1,7 +1,5 @@
 """Lets a simulated group accept the SST files of a restore."""
 
-from __future__ import annotations
-
 from shardkv.storage import sst
 
 

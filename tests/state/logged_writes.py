@@ -1,7 +1,5 @@
 """Entries and a state machine for tests of the change log, which retains the keys under a/."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

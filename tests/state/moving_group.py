@@ -1,7 +1,5 @@
 """A state machine whose shards split, merge and migrate during transactions."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv.server.migration.options import MigrationOptions

@@ -1,7 +1,5 @@
 """Entries, changes and a state machine for tests of one group's state."""
 
-from __future__ import annotations
-
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.codec import change_to_pb

@@ -3,8 +3,6 @@
 Each function returns (status, key, changes, TTLs, results).
 """
 
-from __future__ import annotations
-
 from shardkv.wire.kv.frames import APPEND, DELETE, EXPIRE, INCR, PUT, WITH_TTL, Status, appended, incremented
 from shardkv.wire.kv.transactions import PUT_KEEP_TTL
 from shardkv.wire.kv.ttl import NO_EXPIRY, unpack_ttl, unpack_with_ttl

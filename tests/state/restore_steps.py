@@ -1,7 +1,5 @@
 """Builds the commands of a restore, and applies them to one state machine."""
 
-from __future__ import annotations
-
 from shardkv import shardkv_pb2 as pb
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine

@@ -1,7 +1,5 @@
 """A state machine with a change log, whose entries have the times that the test gives them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from shardkv.raft.machine import STAMP

@@ -1,7 +1,5 @@
 """The state machine of a migration's source, with a log that the test writes."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv import shardkv_pb2 as pb

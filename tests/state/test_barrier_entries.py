@@ -1,7 +1,5 @@
 """Write barriers and read snapshots in one group's log: what a barrier blocks, and when a snapshot opens."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import shardkv_pb2 as pb

@@ -1,7 +1,5 @@
 """The change buffer that a replica fills for watches while it applies its log."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

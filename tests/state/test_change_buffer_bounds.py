@@ -1,7 +1,5 @@
 """The boundaries of the change buffer: what it evicts, where a page ends, and which watchers a change wakes."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta

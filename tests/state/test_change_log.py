@@ -1,7 +1,5 @@
 """The change log in a group's state machine: atomicity, the level, the clock, and previous values."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv.server.holdings import holdings

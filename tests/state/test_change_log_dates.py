@@ -1,7 +1,5 @@
 """A reader by time gets every change of its period, or learns of the gap, even if a clock was set back."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The exact rules for what the change log stores. Every release must follow them, or replicas would differ."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.shardctrler.shard_map import Change, Move, Shard

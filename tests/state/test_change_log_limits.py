@@ -1,7 +1,5 @@
 """The limits of the change log: the memory of a batch, and the changes that the log must not claim to have."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest import mock

@@ -1,7 +1,5 @@
 """When the change log updates its stored state: its terms, its minutes, and the dates of its slices."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """One row of the change log: the event that it stores, and the previous values that it reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.state import change_rows

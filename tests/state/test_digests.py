@@ -2,8 +2,6 @@
 entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """A shard's items in the engine: which keys belong to it, and how they are sent and divided into digests."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import shardkv_pb2 as pb

@@ -1,7 +1,5 @@
 """Exact TTLs at feature level 3, and TTLs under one second in groups below that level."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """What TTLs cost in reads and writes of the engine, especially for the shards that have none."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.state import layout

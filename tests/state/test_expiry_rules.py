@@ -1,7 +1,5 @@
 """The exact rules of `Expiry`: deadlines, lock holders, parked keys, and what it reports to the leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.state import layout

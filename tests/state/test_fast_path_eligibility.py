@@ -1,7 +1,5 @@
 """Which requests of two-phase commit take the fast path, and how many values it reads at a time."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The writes of one frame: retries, routing, locks, the work budget, and the order in which they apply."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.sessions import DEFAULT_TTL_MS, MAX_SEQ_WINDOW

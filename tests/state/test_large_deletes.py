@@ -1,7 +1,5 @@
 """A page of a range deletion grows while its keys are cheap, and has the same effect as several small ones."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

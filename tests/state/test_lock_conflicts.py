@@ -1,7 +1,5 @@
 """Which locks of transactions conflict with each other, and where a range lock begins and ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.state.txn.lock_table import LockTable

@@ -1,7 +1,5 @@
 """The lock table of transactions, compared with a simple model, and how few locks each lookup reads."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Leased keys have one holder at a time, and their fencing tokens only grow."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

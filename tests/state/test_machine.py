@@ -1,7 +1,5 @@
 """The state machine of a group and its session entries: replicas agree, however they batch log entries."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """When the state machine writes its batch, what a restart finds, and what it keeps in memory in between."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """What the log entries of a migration, a rebuilt map or a recovery do to one group's engine."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import shardkv_pb2 as pb

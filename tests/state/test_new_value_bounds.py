@@ -1,7 +1,5 @@
 """A small entry cannot make a replica hold many large values at once, whatever its operations are."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

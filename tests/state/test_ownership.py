@@ -1,7 +1,5 @@
 """The state machine of shard ownership: every path through its table, and the order of queued events."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv import shardkv_pb2 as pb

@@ -1,7 +1,5 @@
 """The rules of shard ownership, one step at a time: claims, addresses, migrations, splits and merges."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A lock that expires while a transaction reads it is parked, like any other key with a TTL."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.state import commands

@@ -1,7 +1,5 @@
 """The participant's fast path (`state/txn/fast_path.py`) behaves exactly like the general rules."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from random import Random
 

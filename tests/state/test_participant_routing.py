@@ -1,7 +1,5 @@
 """How a group admits the requests of two-phase commit, charges them, and follows the changes of its shards."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.sessions import DEFAULT_TTL_MS

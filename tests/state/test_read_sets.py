@@ -1,7 +1,5 @@
 """The items that a replica loads ahead for a frame, and the samples that show whether that is needed."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.state.layout import session_key

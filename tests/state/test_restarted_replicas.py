@@ -1,7 +1,5 @@
 """A log entry has the same effect at a replica that has restarted as at one that has kept running."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.shardctrler.shard_map import Change, Merge, Move, Retention, Split

@@ -2,8 +2,6 @@
 nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from random import Random

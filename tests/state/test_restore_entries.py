@@ -1,7 +1,5 @@
 """The log entries of a restore at one shard: who holds its lock, and which chunks it accepts."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import shardkv_pb2 as pb

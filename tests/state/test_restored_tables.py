@@ -1,7 +1,5 @@
 """A restore with tables: at one state machine on RocksDB, and from the command's side in the simulator."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """After a split or merge, a shard copies session entries page by page, without any visible effect."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

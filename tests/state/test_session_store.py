@@ -1,7 +1,5 @@
 """A group's stored session entries: their cache, their sweep, and their copy after a split or merge."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionEntry

@@ -1,7 +1,5 @@
 """Single-group transactions: their limits, the shards that they touch, and their effects on TTLs."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.state import layout

@@ -1,7 +1,5 @@
 """The fast path for single puts gives the replies, the state and the changes of the general path."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

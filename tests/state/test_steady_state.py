@@ -1,7 +1,5 @@
 """Under a steady load with constant live data, a group's state levels off, whatever the rate of that load."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The stored form of a shard descriptor. No two fields have the same value, so a mix-up cannot go unnoticed."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 import pytest

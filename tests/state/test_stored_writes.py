@@ -1,7 +1,5 @@
 """What a write stores, shows to watchers, and costs. Replicas of all releases must agree on each of these."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

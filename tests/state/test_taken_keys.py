@@ -1,7 +1,5 @@
 """A map change of thousands of shards takes linear time at a group, not quadratic time."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 

@@ -1,7 +1,5 @@
 """The duration of an expiry tick, from which the leader sizes the next one."""
 
-from __future__ import annotations
-
 from shardkv.state import commands
 from tests.state.versioned_groups import Groups
 

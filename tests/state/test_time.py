@@ -2,8 +2,6 @@
 rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """How far a group skips its fencing tokens when it cannot know the newest ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.shardctrler.shard_map import Change, Move, Shard

@@ -1,7 +1,5 @@
 """The ring of touches: an expectation that a key is untouched never holds wrongly, and replicas agree on it."""
 
-from __future__ import annotations
-
 from random import Random
 from zlib import crc32
 

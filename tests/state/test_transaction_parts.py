@@ -4,8 +4,6 @@ Each planted bug has the seed of a walk that finds it. Running this file as a mo
 seeds again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

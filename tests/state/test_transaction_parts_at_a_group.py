@@ -2,8 +2,6 @@
 group.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """A participant in a group's state machine, across frames, restarts, migrations, splits and merges."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

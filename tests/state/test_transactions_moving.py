@@ -1,7 +1,5 @@
 """Transactions at the state machine, while their shards are split, merged, migrated, closed and restored."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

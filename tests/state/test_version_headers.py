@@ -1,7 +1,5 @@
 """The headers of values in the tables of a migration, in rebuilt backups, and in validated ranges."""
 
-from __future__ import annotations
-
 from shardkv.backup.restoring.restore import RebuiltGroup
 from shardkv.server.reads.validation import validate_reads
 from shardkv.state.values import HEADER, MARKER

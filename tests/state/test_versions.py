@@ -1,7 +1,5 @@
 """The versions of keys in the state machine: they rise with each write, and nothing makes one repeat."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

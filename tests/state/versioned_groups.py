@@ -1,7 +1,5 @@
 """State machines of several groups, with a shard map and migrations that the test drives step by step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from random import Random

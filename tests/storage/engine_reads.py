@@ -1,7 +1,5 @@
 """Every kind of read that a storage engine offers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.storage.rocks import RocksEngine

@@ -1,7 +1,5 @@
 """Reads the options that RocksDB really uses from its file LOG."""
 
-from __future__ import annotations
-
 import re
 
 from shardkv.storage.rocks import RocksEngine

@@ -1,7 +1,5 @@
 """RocksDB databases for tests to corrupt."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

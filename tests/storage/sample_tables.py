@@ -1,7 +1,5 @@
 """Builds SST files like those in which shards arrive."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 

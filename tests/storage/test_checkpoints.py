@@ -2,8 +2,6 @@
 failed install changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

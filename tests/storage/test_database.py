@@ -1,7 +1,5 @@
 """The options that RocksDB really uses, as it prints them to its file LOG whenever it opens a database."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Engines, state files and batches: the same tests for RocksDB and the in-memory engine."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Callable, Iterator

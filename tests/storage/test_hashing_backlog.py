@@ -1,7 +1,5 @@
 """Hashing and verifying many tables delays neither flushes nor other background work."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import closing

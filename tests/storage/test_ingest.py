@@ -1,7 +1,5 @@
 """RocksDB checks, ingests, hashes and merges the SST files in which shards arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """When the prefetcher uses its threads, and how those behave on a real database."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """The engine frees the space of deleted keys on request, and never needs more space than it was given."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

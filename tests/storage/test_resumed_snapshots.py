@@ -1,7 +1,5 @@
 """An interrupted snapshot transfer keeps the tables that have arrived, and the next one skips them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Corruption in RocksDB's files: every read path raises, and the scrub finds what no read touches."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

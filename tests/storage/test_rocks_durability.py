@@ -1,7 +1,5 @@
 """The durability of the database's files: the order of syncs, and which check finds which corruption."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """The partitions of a scratch database behave like separate engines, and share a bounded number of files."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 from dataclasses import replace

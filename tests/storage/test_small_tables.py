@@ -1,7 +1,5 @@
 """Ingested tables are merged only as far as a database has too many tables."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -1,7 +1,5 @@
 """The format of RocksDB's tables is pinned, and a table of a newer format is not taken for corruption."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads over many tombstones are correct, run in short pieces, and cost in proportion to what they return."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A listener with few connection slots, and the callers that fill them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

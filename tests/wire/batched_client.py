@@ -1,7 +1,5 @@
 """A client of a stream whose calls go to the batch handler."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A connection in virtual time that can lose all bytes without notice to either end."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """Creates certificates and revocation lists for tests."""
 
-from __future__ import annotations
-
 import datetime
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Builds and corrupts the raw bytes of a stream."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv.wire.rpc.handshake import NONCE_BYTES, Hello

@@ -1,7 +1,5 @@
 """Connections in virtual time, whose servers the test plays."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.wire.rpc.handshake import Authenticator, Channel, FoundingId

@@ -1,7 +1,5 @@
 """Both ends of a stream, and a wire between them that tests can tamper with."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Many badly behaved clients at once: a server's memory stays bounded, and other clients are still served."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import socket

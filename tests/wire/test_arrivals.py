@@ -1,7 +1,5 @@
 """What a server reports while a large record is still arriving: pongs to the client, the method to a hook."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

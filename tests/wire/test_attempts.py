@@ -1,7 +1,5 @@
 """Stall timeouts and the skipping of absent replicas, with the real dialer and streams on simulated cables."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf

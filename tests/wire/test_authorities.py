@@ -1,7 +1,5 @@
 """Changing the CA of a cluster that has revocation lists."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import suppress

@@ -2,8 +2,6 @@
 task.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.wire.rpc.server_stream import MAX_CONCURRENT_CALLS

@@ -1,7 +1,5 @@
 """A blocking stream finds its reply in any sequence of reads, and sends nothing to a peer that has left."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

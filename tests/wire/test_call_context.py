@@ -1,7 +1,5 @@
 """What a handler learns about the connection of the call that it serves."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.wire.rpc.fairness import CONNECTION

@@ -1,7 +1,5 @@
 """A host name for several machines works while any one of them does, whichever the resolver lists first."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

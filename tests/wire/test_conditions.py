@@ -1,7 +1,5 @@
 """Which operations have a condition on a version, and what follows from that for their frames."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.wire.kv import frames

@@ -2,8 +2,6 @@
 servers' part by hand. `test_candidates.py` has races between real servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ssl

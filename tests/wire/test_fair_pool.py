@@ -1,7 +1,5 @@
 """The fair sharing of a listener's connection slots as a pure function, compared with a simple model."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

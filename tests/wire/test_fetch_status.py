@@ -1,7 +1,5 @@
 """When a status request is repeated, and what its caller learns about a rejection. Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

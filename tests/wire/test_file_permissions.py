@@ -1,7 +1,5 @@
 """Tests which files `file_permissions.py` makes private, which it leaves alone, and what it reports."""
 
-from __future__ import annotations
-
 import os
 import stat
 from unittest.mock import Mock

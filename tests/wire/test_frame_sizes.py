@@ -1,7 +1,5 @@
 """Tests that a clerk's frames, and the replies that it requests, stay small enough for the servers."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Property tests for frames of operations and their replies, and for quorums."""
 
-from __future__ import annotations
-
 import re
 import tracemalloc
 

@@ -3,8 +3,6 @@
 Hypothesis generates the bytes, from scratch or by corrupting valid data.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext

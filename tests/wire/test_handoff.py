@@ -1,7 +1,5 @@
 """One process passes a connection to another: the acceptor's two hooks, and the channel between them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests the handshake in isolation: no modified, truncated or replayed message authenticates anything."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Property tests of interval sets over keys, and of the parsers of read snapshots."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import product
 from random import Random

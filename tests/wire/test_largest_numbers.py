@@ -4,8 +4,6 @@ group.
 If applying a frame raised, every replica would stop at that entry, and again at each start.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that leader discovery finds a group's leader, whatever hints the other replicas give."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

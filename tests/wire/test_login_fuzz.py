@@ -5,8 +5,6 @@ Hypothesis generates the other end's messages from valid, corrupted and replayed
 of the stream are the real code, on a transport that only records the written bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

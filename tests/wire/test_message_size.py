@@ -1,7 +1,5 @@
 """A request or a reply that is too large for a message becomes an error that says so."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

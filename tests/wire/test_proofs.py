@@ -1,7 +1,5 @@
 """Mutual authentication on streams: an impostor, a relay and a replay get nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

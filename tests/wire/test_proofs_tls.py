@@ -1,7 +1,5 @@
 """Logins under TLS, and Raft messages: a process is identified by its certificate."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.process.certificates import Authority

@@ -1,7 +1,5 @@
 """Host names: an unresponsive name server delays no call, no close and no exit."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

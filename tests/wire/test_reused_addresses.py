@@ -1,7 +1,5 @@
 """A caller leaves a process that has taken over the IP address of a name, once the name server is correct."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Scratch directories are deleted after a crash, and never while they are in use."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

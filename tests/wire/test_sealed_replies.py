@@ -1,7 +1,5 @@
 """Without TLS, users' verifiers are encrypted: from commands, between controllers, and to groups."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

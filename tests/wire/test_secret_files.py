@@ -1,7 +1,5 @@
 """Which lines of a secret file are secrets, which of them are guessable, and how the file is kept."""
 
-from __future__ import annotations
-
 import base64
 import errno
 import os

@@ -1,7 +1,5 @@
 """The cluster's secret is renewed without a restart, and the old one does not reveal the new one."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Several callers that wait for one shared task."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

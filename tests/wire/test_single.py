@@ -1,7 +1,5 @@
 """The fast path for one operation agrees with the general frame format."""
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv.wire.calls import Code, ok_reply, reject

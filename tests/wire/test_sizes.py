@@ -1,7 +1,5 @@
 """Sizes in messages. "MB" always means a million bytes, and "MiB" means 2^20."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.wire.util.text import format_mib, format_size

@@ -2,8 +2,6 @@
 other clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A slice of work ends by elapsed time, whatever its steps cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain, repeat
 

@@ -1,7 +1,5 @@
 """Mutual TLS on every connection: only callers with a certificate of the cluster's CA are accepted."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

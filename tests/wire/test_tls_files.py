@@ -2,8 +2,6 @@
 warned about before they expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """TLS handshakes are queued fairly, so a thousand hostile addresses do not delay a client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The versions, previous values and reports on transactions in a watch's poll and in its reply."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -1,7 +1,5 @@
 """Connections without an `Acceptor`, so that no limit applies to them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.wire.rpc.acceptor import OPTIONS, Inbound

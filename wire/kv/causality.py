@@ -8,8 +8,6 @@ only 32 bits, so it gets a flag and the time's low bits, and the receiver takes 
 Only a request with the flag gets the time in its reply, as an extra last section.
 """
 
-from __future__ import annotations
-
 from shardkv.wire.kv.frames import REPLY, SectionReply, SectionStatus, pack_section_rejection
 
 HAS_TIME = 1 << 31

@@ -5,8 +5,6 @@ state machine do not, and `tests/state/test_write_effects.py` compares them with
 releases apply the same log, so a changed effect needs a new kind of write.
 """
 
-from __future__ import annotations
-
 from shardkv.wire.kv.frames import APPEND, DELETE, EXPIRE, PUT, WITH_TTL, Status, appended, incremented
 from shardkv.wire.kv.transactions import PUT_KEEP_TTL
 from shardkv.wire.kv.ttl import NO_EXPIRY, unpack_ttl, unpack_with_ttl

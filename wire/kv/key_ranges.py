@@ -1,7 +1,5 @@
 """An immutable interval set over keys, and its wire format. Pure."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections import deque

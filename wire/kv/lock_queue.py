@@ -8,8 +8,6 @@ A lock waiter may try to acquire a key when it has its turn. `shardkv/server/con
 protocol.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from typing import NamedTuple

@@ -5,8 +5,6 @@
 version of the shard map. The *period* lasts from the request's `since_ms` until now.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

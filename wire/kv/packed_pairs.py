@@ -4,8 +4,6 @@ A page has the lengths of all its keys and values, followed by their bytes. So a
 slices, one of each part.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Collection, Iterator, Sequence

@@ -7,8 +7,6 @@
 `client/txn/read_fences.py` explains the protocol. Nothing here enters the log.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from enum import IntEnum

@@ -9,8 +9,6 @@ A tag is an `ABANDON` whose number lies beyond every session's window, so a grou
 `Feature.REQUEST_TAGS` only postpones it. Its result is ignored.
 """
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 from typing import NamedTuple

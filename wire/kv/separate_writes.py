@@ -16,8 +16,6 @@ one time there. If each had the time of its own participants' votes, a key's cha
 order. An undo reverts linked transactions together in any case.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 

@@ -3,8 +3,6 @@
 A frame with such a TTL has `SHORT_TTL_VERSION`. Entries below feature level 3 reject it, also in a replay.
 """
 
-from __future__ import annotations
-
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.transactions import FULL_BODY_KINDS, Body, packed_body_of, unpack

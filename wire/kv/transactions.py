@@ -27,8 +27,6 @@ full. A body may also consist of *separate* writes (`separate_writes.py`).
 The high bits of the number of writes request a `Report`, so that the caller need not read the keys first.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable, Sequence

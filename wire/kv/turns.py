@@ -14,8 +14,6 @@ A transaction in line is a *contender*. `shardkv/server/contention/turns.py` has
 pure.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Sequence

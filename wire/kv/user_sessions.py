@@ -12,8 +12,6 @@ deduplicated even if access control is switched on or off meanwhile. For a calle
 name (no access control and no TLS, or the operator), the session id stays as it is.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 

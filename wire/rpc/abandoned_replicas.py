@@ -12,8 +12,6 @@ Only a cluster of nodes takes part, because it never reuses a replica's number. 
 without a founding id, and none with another one.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 

@@ -15,8 +15,6 @@ needs 1.5 s or more for every call. So a caller that can do without one replica 
 its callers do (`client/core/transport/batcher.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from math import inf

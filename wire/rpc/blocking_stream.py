@@ -8,8 +8,6 @@ is independent of how the caller waits.
 An exception from a signal handler may leave the stream in any state. Its owner must then close it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -1,7 +1,5 @@
 """The call `node.clock`, with which a replica reads another's wall clock (`shardkv/server/cluster_time/`)."""
 
-from __future__ import annotations
-
 import struct
 
 from shardkv.wire.calls import Code, ok_reply

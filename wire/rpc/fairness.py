@@ -7,8 +7,6 @@ An *owner* is a user or, before a login and while access control is off, a sourc
     FairLock     a lock for long-running work, granted to owners in round-robin order
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Hashable

@@ -8,8 +8,6 @@ process that hangs, and an idle node exchanges no messages. A replica sends its 
 it is unusable, which covers both one that is starting and one of a release without this protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

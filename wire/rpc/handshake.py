@@ -27,8 +27,6 @@ have one. The id travels in the nonce, because released versions reject further 
 So does a server's statement that it is reinstated (`abandoned_replicas.py`).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import secrets as random_bytes
 import struct

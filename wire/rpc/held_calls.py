@@ -4,8 +4,6 @@ They do not count toward their stream's limit of running calls. A gateway or a p
 callers over one stream, which would otherwise all wait behind them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@
 suit a network without connections or names. A wrapper inherits from `ForwardingDialer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar

@@ -3,8 +3,6 @@
 With a dialer that looks up no names, these functions do nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ The receiver of such a message would close the stream. The caller would take tha
 and repeat the call for ever.
 """
 
-from __future__ import annotations
-
 from shardkv.wire.calls import CALLS, Code, Permission, reject
 from shardkv.wire.rpc.stream import MAX_PAYLOAD_BYTES
 from shardkv.wire.util.text import format_mib

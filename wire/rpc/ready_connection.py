@@ -1,7 +1,5 @@
 """The server's end of a readiness or liveness probe (`wire/util/ready_probe.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import cast

@@ -9,8 +9,6 @@ All event loops of a process share one `Resolver`, and a forked child inherits i
 which a fork or a signal handler could find held. Each step on shared state is one atomic operation instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -14,8 +14,6 @@ A caller's loop keeps only its own policy, which is what each reply means for it
 A call that is not repeated uses `call_once`. Either way, a malformed reply counts as no reply (`CallResult`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Sequence

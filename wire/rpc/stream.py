@@ -16,8 +16,6 @@ A stream of another version or cluster is rejected with a reason. Malformed byte
 no other one. `dialer.py` has the client's end, and `server_stream.py` the server's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

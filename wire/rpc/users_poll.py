@@ -4,8 +4,6 @@ Every kind of process serves it. The reply is a status with only a few fields, s
 is cheap. `shardkv/process/cluster_wide/users_wait.py` has the caller's side.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from shardkv.wire.calls import ok_reply

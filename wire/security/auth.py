@@ -6,8 +6,6 @@ stream is open. If a decision does not depend on the payload, the stream caches 
 The default authorizer allows everything. An `Audit` records who was accepted or rejected.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping

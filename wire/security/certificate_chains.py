@@ -4,8 +4,6 @@ Python's `ssl` reveals only a verified chain, and so none for a certificate that
 checks only names and signatures. Whether a chain is acceptable is up to OpenSSL (`certificate_checks.py`).
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Collection, Iterable

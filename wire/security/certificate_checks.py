@@ -19,8 +19,6 @@ among its subject alternative names (`NodeName` in `auth.py`):
 A *Redis proxy* is a server to Redis clients, but only a client to the cluster.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress

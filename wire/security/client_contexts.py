@@ -8,8 +8,6 @@ list. But the client's own issuer may be missing from those. So new files only h
 files in use pass (`Assurance`).
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import time

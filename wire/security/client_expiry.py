@@ -4,8 +4,6 @@ The check follows each look at the TLS files, so a certificate that has been ren
 A client looks at its files before each dial. A busy one may never dial again, so a timer makes it look too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -5,8 +5,6 @@ loaded (`reloading.py`), and in a handshake. The first read takes one too, to fr
 Later reads and all writes take none, since our servers send no session tickets.
 """
 
-from __future__ import annotations
-
 import codecs
 import ssl
 from typing import Any

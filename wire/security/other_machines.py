@@ -4,8 +4,6 @@ They request no certificate of their clients, so they would otherwise open a clu
 or that listens only on loopback.
 """
 
-from __future__ import annotations
-
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.util.address import host_of
 

@@ -9,8 +9,6 @@ OpenSSL rejects a certificate before the client has proved that it has the key. 
 claim that anybody can make, and must never grant a permission.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

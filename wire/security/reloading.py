@@ -15,8 +15,6 @@ Several event loops may share a `Reloader`, and a forked child inherits it. It h
 one immutable value. If a slow check replaces the result of a later one, the next check corrects that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import stat
 import time

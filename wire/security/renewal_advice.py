@@ -6,8 +6,6 @@ begin later than that, so they appear only if the renewal has failed.
 The advice does not depend on who has issued the certificate, because a CA's name does not prove that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple

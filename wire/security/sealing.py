@@ -7,8 +7,6 @@ A protobuf message never begins with 0, so sealed data is distinguishable from p
 also proves that a process with the same secret wrote the data.
 """
 
-from __future__ import annotations
-
 import secrets as random_bytes
 from collections.abc import Callable, Iterable
 

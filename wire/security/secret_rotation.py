@@ -15,8 +15,6 @@ exchange and the old secret. The receiver's private key exists only in its memor
 recorded the rotation and later learns the old secret cannot decrypt the new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets as random_bytes

@@ -5,8 +5,6 @@ recognizes repetitions, sequences and text that looks like words. It cannot dete
 has been published.
 """
 
-from __future__ import annotations
-
 import math
 import re
 

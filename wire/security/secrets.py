@@ -21,8 +21,6 @@ binding: the certificate or address that the client sees. So a proof cannot be r
 relay would change the transcript.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

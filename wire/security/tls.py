@@ -10,8 +10,6 @@ certificate may list some of them, which it then rejects from its start. `shardk
 writes that list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

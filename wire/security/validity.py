@@ -8,8 +8,6 @@ certificate is in DER, where each *element* has a tag byte, a length and its con
     validity        SEQUENCE of notBefore, notAfter
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from contextlib import suppress

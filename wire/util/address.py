@@ -4,8 +4,6 @@ Addresses are validated where they enter the process. Otherwise an impossible ho
 when a process connects to it, and the error would not show where the address came from.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from random import Random

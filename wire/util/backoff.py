@@ -3,8 +3,6 @@
 The jitter keeps clients that fail at the same moment from all retrying at the same moment.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 BackoffBounds = tuple[float, float]  # The initial and the maximum delay, in seconds.

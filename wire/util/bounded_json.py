@@ -4,8 +4,6 @@
 accepts can be serialized again.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -5,8 +5,6 @@ process exits. Here each call has a daemon thread instead, which nothing waits f
 and after `fork()`.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import sys

@@ -5,8 +5,6 @@ the fields that were set are encoded. In a parsed object, a missing or null key 
 unknown keys are kept for encoding. Defaults are shared, so replace a field's value instead of changing it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import cache, partial

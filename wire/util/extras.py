@@ -1,7 +1,5 @@
 """Advice on installing an optional dependency. Every error about a missing extra takes it from here."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 

@@ -6,8 +6,6 @@ A process sets its umask at startup (`set_private_umask`), so that files which l
 A directory of another user, or one with the sticky bit (`/tmp`), is left unchanged, and a warning is logged.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

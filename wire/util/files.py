@@ -3,8 +3,6 @@
 After a crash at any point, the path has either its complete old content or its complete new content.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

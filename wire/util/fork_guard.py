@@ -10,8 +10,6 @@ one whose end a signal handler's exception has skipped. Both sides poll, because
 real lock held. Each announces itself before it looks for the other, so at least one of them sees the other.
 """
 
-from __future__ import annotations
-
 import _thread
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The check of an HTTP Host header against DNS rebinding."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Immutable value classes that are cheap to create, for the hot path."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import dataclass_transform
 

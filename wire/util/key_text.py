@@ -4,8 +4,6 @@ An argument is normally the key itself. But an argument cannot contain a NUL byt
 every byte. So with the option `--escaped`, a backslash in a key begins an escape sequence.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 

@@ -1,7 +1,5 @@
 """Rate limiting with a token bucket. Pure: the caller passes the time, from any clock that does not go back."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """A token bucket that starts full, gains `rate` tokens per second, and holds up to `burst`.

@@ -3,8 +3,6 @@
 It is pure: the caller passes the time, from any clock that does not go back.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 

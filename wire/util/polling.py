@@ -1,7 +1,5 @@
 """The clock and the sleeps of a loop that polls until a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Self
 

@@ -5,8 +5,6 @@ already, and taken apart in steps. If the parts are in the order of their field 
 bytes as the library's own encoding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tells the server of a call how much memory the call's results take before its reply is complete."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 

@@ -3,8 +3,6 @@
 The minimum RTT approximates the latency without any queueing, so a sample's excess over it is queueing delay.
 """
 
-from __future__ import annotations
-
 
 def update_min_rtt(estimate: float, sample: float) -> float:
     """Return the new estimate after one sample. An estimate of 0 means that there was no sample yet.

@@ -5,8 +5,6 @@ a directory that can be locked is abandoned. Unlike a process id or an age, this
 that share the parent directory, and for a paused process.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """A variant of `asyncio.shield` for a future that several callers await."""
 
-from __future__ import annotations
-
 import asyncio
 
 

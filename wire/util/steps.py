@@ -4,8 +4,6 @@ A step should take a few milliseconds. Small inputs take a single step, and so n
 The state of a server may change between two steps, so the first step must capture all that the others read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator, Sequence
 from typing import TypeVar

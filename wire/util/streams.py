@@ -1,7 +1,5 @@
 """Writes to a standard stream from a thread that may hang there, because nobody reads the stream."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import TextIO

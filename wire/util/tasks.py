@@ -1,7 +1,5 @@
 """Helpers for asyncio tasks and futures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any

@@ -5,8 +5,6 @@ and `cluster.json`. A byte order mark would otherwise become part of the first w
 token. An error names the file, the line and the cause, but never includes the content, which may be a secret.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

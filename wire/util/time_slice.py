@@ -4,8 +4,6 @@ Bytes and keys say little about time, because a read from the disk takes a thous
 memory. The result of a slice depends on the clock, so a state machine must not let it decide an entry's effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 SLICE_MS = 5

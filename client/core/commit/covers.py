@@ -9,8 +9,6 @@ A cover also contains keys that the transaction does not use. That only makes th
 This module is pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from heapq import nlargest
 from itertools import chain, pairwise

@@ -10,8 +10,6 @@ so if it commits at all, its keys were locked during the whole function. It can 
 at any instant of that function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 

@@ -6,8 +6,6 @@ rejects a part that is too large as it does a value that is, and treats a shard 
 the transaction's own parts have filled it. This module predicts both. It does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 

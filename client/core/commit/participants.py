@@ -9,8 +9,6 @@ yes, or may still do so. So the decision follows only from reported statuses, ne
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Sequence

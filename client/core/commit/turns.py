@@ -17,8 +17,6 @@ A *wide* transaction, which has more than `MAX_KEYS` keys or ranges, reserves ra
 Reservations only affect liveness. If a server denies one, the transaction backs off instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

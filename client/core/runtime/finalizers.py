@@ -1,7 +1,5 @@
 """Finalizers that free what the clerk holds for a caller, in case an exception has interrupted the clean-up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

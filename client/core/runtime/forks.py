@@ -4,8 +4,6 @@ A forked child has copies of its parent's sockets and session ids, but none of i
 abandon everything that talks to the cluster, and start over.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -10,8 +10,6 @@ would reach a caller that nobody has cancelled. The caller's own cancellation st
 The cancelled task does end, so the program can await it, and `asyncio.run` can exit. A timer starts the next.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar

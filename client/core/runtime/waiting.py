@@ -11,8 +11,6 @@ The primitives of `threading` and `concurrent.futures` do not suffice:
 The waking side takes no lock, so it can block neither the background thread nor a signal handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

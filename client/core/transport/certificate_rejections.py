@@ -9,8 +9,6 @@ Only polls are counted. A lock's waiter also sends reads and writes, which the c
 timeout. `unless_rejected` ends the wait for those, so that the waiter returns to its polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager

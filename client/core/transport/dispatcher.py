@@ -5,8 +5,6 @@
 until a reply or the deadline ends the operation. A transaction over several groups goes to the `Coordinator`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

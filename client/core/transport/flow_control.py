@@ -13,8 +13,6 @@ While it is long, a clerk sends more frames, and the window limits their total s
 This module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from shardkv.client.core.transport.options import BatcherOptions

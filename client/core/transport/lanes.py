@@ -23,8 +23,6 @@ Lanes affect neither deduplication nor the order of writes. All lanes share a sh
 sent only once its predecessor has finished or is ahead of it in the same frame (`operations.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from shardkv.client.core.operations import (

@@ -5,8 +5,6 @@ So a small call that would not wait with them is admitted beyond the limit. So a
 group slows on purpose. Both have a limit of their own, which keeps the memory bounded.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Container
 

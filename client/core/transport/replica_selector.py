@@ -13,8 +13,6 @@ Linearizable reads fall back to follower reads (ReadIndex, Raft thesis §6.4) in
 If the replicas are far apart, only the near ones get the reads that any replica may serve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from random import Random

@@ -9,8 +9,6 @@ This is as safe as any outdated map, because the group checks the id and the key
 A group may accept an id whose boundaries have changed again, so a refresh of the map also renews the reports.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter

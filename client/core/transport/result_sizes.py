@@ -4,8 +4,6 @@ This is a condensed nearest-neighbour classifier: it stores only the keys for wh
 keys with large results stand for all keys with their common prefix, up to the next key with a small result.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 from os.path import commonprefix

@@ -17,8 +17,6 @@ refreshes the map, and is withdrawn if its replica is no longer in there. A conn
 no refresh, because all clerks would then call the controllers at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field

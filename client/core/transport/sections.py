@@ -1,7 +1,5 @@
 """Groups the operations of a frame into sections: a frame has one section per shard and session."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sized
 from operator import attrgetter
 

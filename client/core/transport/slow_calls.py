@@ -7,8 +7,6 @@ a slow call. A quota or overload may also delay each of many calls only briefly,
 A wait for a lock's holder or for a watch's next event is no operation, and so never causes a warning.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

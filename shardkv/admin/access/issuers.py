@@ -1,7 +1,5 @@
 """Finds out whether a certificate is from a CA that the cluster trusts. Revoking any other has no effect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum, auto

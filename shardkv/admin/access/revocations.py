@@ -14,8 +14,6 @@ A certificate's *holder* is its subject with its alternative names. `keep_newest
 of each named holder, as after a renewal. `certified` in a request lists the users who keep a valid certificate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Creates users' tokens, and the verifiers that the controllers store instead of them."""
 
-from __future__ import annotations
-
 import secrets
 
 from shardkv.wire.security.auth import Login, Operator

@@ -1,7 +1,5 @@
 """Describes the processes that have not confirmed a change of users, quotas or revocations."""
 
-from __future__ import annotations
-
 from shardkv.admin.errors import Failed
 from shardkv.shardctrler.client import ControllerClient
 

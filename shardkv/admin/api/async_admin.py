@@ -1,7 +1,5 @@
 """`AsyncShardAdmin`: reads and changes the shard map, for asyncio programs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Literal, Self, cast

@@ -2,8 +2,6 @@
 GENERATED from `shardkv/admin/api/async_admin.py` by `scripts/unasync.py`: edit that file, not this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Literal, Self, cast

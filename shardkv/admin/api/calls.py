@@ -1,7 +1,5 @@
 """The calls of `ShardAdmin`. They take the steps of the commands, but return results instead of printing."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

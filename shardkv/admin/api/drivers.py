@@ -4,8 +4,6 @@ Each call has a session and connections of its own, as a command has. So no sock
 between threads, event loops or forked processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

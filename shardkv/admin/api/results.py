@@ -1,7 +1,5 @@
 """The results and errors of `ShardAdmin`. They are public, so they expose none of the map's internal types."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass
 from typing import Literal

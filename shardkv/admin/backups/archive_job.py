@@ -1,7 +1,5 @@
 """Sets up the archiver, and its schedule of backups, for each session of `backup archive`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random

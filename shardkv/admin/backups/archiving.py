@@ -5,8 +5,6 @@ A round or a backup that fails is retried on the same session. If the whole clus
 login or has been replaced, the error leaves `ArchiveRunner`, and its caller retries with a new session.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf

@@ -1,7 +1,5 @@
 """What the operations that write, restore and archive backups share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv.admin.session import Session

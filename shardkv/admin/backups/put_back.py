@@ -1,7 +1,5 @@
 """Runs `backup put-back`: chooses a time, rebuilds its data, and puts the missing keys into the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

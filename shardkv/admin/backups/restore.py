@@ -1,7 +1,5 @@
 """Runs `shardkv restore`: rebuilds the data of a time, and writes it and the accounts into an empty cluster."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field

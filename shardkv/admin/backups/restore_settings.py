@@ -4,8 +4,6 @@ The cluster rejects clients until a restore is complete, and only until then can
 failure that must keep the cluster closed raises an error, and any other becomes a warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A bounded sample of the keys of a bulk write, which shows how its bytes are distributed. Pure."""
 
-from __future__ import annotations
-
 from random import Random
 
 MAX_KEYS = 2048  # At least half as many remain, which gives a group's share within a few percent.

@@ -6,8 +6,6 @@ once all earlier ones are. So after a failure, all records up to a known line ar
 to resume. A dump reads a snapshot, unless the user asks for a scan of the live keys.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -4,8 +4,6 @@ It plans like a restore (`backup/restoring/placement.py`), but for the free spac
 keys. The sizes are uncompressed, because RocksDB does not compress recent writes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 

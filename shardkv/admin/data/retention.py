@@ -6,8 +6,6 @@ size. A rule without prefixes turns the logs off. The rule is part of the shard 
 its `config_num` has reached the number of that map.
 """
 
-from __future__ import annotations
-
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview

@@ -1,7 +1,5 @@
 """Queries the groups' leaders for undecided two-phase commits, and lets them resolve one."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NotRequired, TypedDict
 

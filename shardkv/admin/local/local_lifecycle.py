@@ -4,8 +4,6 @@ Admins can replace replicas and remove groups without these commands. So each st
 the plan (`local_plan.py`) from what the cluster reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

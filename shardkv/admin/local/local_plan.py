@@ -5,8 +5,6 @@ existing cluster can gain groups and proxies, and change its TLS files and its u
 difference from the options is rejected before anything is written.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The wait fails early if it cannot succeed, for example because a group has lost its quorum.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial

@@ -3,8 +3,6 @@
 The service runs as that owner, and cannot open a file that root has created.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Runs `shardkv init`: repeats the steps of `node/founding.py` while nodes start, and waits for the result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ It requests the transfer from the leader, and then polls the voters until one le
 leader can then be stopped without the outage of an election timeout.
 """
 
-from __future__ import annotations
-
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.members.replicas import group_name, query_replicas, query_statuses, require_leader, rpc_name
 from shardkv.admin.session import Session

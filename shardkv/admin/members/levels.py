@@ -1,7 +1,5 @@
 """Raises the cluster or some of its groups to the newest feature level, or postpones the automatic rise."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from dataclasses import dataclass, field

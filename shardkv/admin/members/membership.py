@@ -6,8 +6,6 @@ members, not a difference, so an interrupted change can be repeated. It also nam
 computed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Mapping

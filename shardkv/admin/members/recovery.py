@@ -8,8 +8,6 @@ any replica stops, and again before any is changed. Each change is one atomic ap
 harm. So an interrupted recovery can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Sequence

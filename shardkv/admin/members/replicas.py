@@ -1,7 +1,5 @@
 """Queries the status of the replicas of one group, and finds its leader. Group 0 means the controllers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

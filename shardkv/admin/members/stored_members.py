@@ -1,7 +1,5 @@
 """Reads a group's membership, and the condition of the log, from a replica's directory, even while it runs."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple

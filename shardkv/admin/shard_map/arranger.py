@@ -5,8 +5,6 @@ because someone else has changed that shard. All splits come first, because a mo
 map is valid after every step, and a repetition of the command takes the steps that are missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads the state of automatic balancing, and sets its mode."""
 
-from __future__ import annotations
-
 from shardkv.admin.session import Session
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable

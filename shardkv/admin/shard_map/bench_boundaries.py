@@ -9,8 +9,6 @@ Each merge is requested as an automatic change (`pb.Act`). So it is atomic, it l
 boundaries alone, and it is rejected if someone else has changed the map meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 Each says what the map should look like, so it can be repeated. `arranger.py` sends the requests for it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

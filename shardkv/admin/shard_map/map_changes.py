@@ -1,7 +1,5 @@
 """Sends a change of the shard map, and accepts or rejects one that is made already."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 

@@ -1,7 +1,5 @@
 """Reads the history of the shard map, and merges the planner's steps into it."""
 
-from __future__ import annotations
-
 import heapq
 from dataclasses import dataclass
 

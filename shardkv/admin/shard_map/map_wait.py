@@ -1,7 +1,5 @@
 """Waits until a change of the shard map has taken effect, which is what `--wait` does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass

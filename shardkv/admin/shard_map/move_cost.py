@@ -7,8 +7,6 @@ A move back to the source of an unfinished migration only cancels that one. Afte
 from a fast migration, so the command looks for unfinished migrations before it changes the map.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 

@@ -4,8 +4,6 @@ The controllers plan the request itself (`shardctrler/draft.py`). If a group wou
 are then chosen as by the real command (`spread.py`), on a copy of the map. So are the steps of a `Layout`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The controllers reject a repeated change with the same code as a mistaken one, s
 never existed. So only the map and its history tell the two apart. The shards may still be on their way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from shardkv.admin.session import Session

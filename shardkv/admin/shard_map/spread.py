@@ -5,8 +5,6 @@ the largest shard at its median key, or an empty one in the middle of its range.
 request. If the command is interrupted, the map is valid, and `admin rebalance` does the remaining steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 The wait still ends once every shard is served, but the command must not report its moves as done.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from shardkv.observe.collecting.overview import Overview

@@ -8,8 +8,6 @@ The recovery window ends at the earliest open watermark. Two rules of order make
 So the window never ends at a time at which a shard was with a group that the archive lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence

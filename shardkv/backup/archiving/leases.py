@@ -12,8 +12,6 @@ that it has had a lease (`server/archive_retention.py`), and a command with a wr
 So until the archiver has started, only the replicas that know of an earlier archiver get one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import suppress

@@ -13,8 +13,6 @@ The archiver records the result in the watermarks (`admission.py`), from which t
 and pruning take it. `status` learns it from the archiver's reports, which need every such group.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

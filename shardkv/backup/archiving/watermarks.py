@@ -4,8 +4,6 @@ A watermark is *open* while its group belongs to the archive, and *closed* after
 is opened before its log is read, so it names no entry and no time at first. `admission.py` decides when.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from dataclasses import replace

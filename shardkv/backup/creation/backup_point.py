@@ -13,8 +13,6 @@ Migrations may fill a log faster than the backup can store it. So the ends of th
 request each, and only then are the logs read up to them. Otherwise each step would take longer than the last.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ other replicas, they must confirm the data: the backup must match the majority o
 source differs from the majority, another replica is read. If no majority agrees, no backup is made.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -14,8 +14,6 @@ Records are compressed and encrypted like chunks. Releases up to 0.8 never list 
 apart clusters with the same name (`stores/clusters.py`). `restoring/restored_accounts.py` applies the records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import struct

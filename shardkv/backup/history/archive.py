@@ -19,8 +19,6 @@ The names of a large archive do not fit in memory. So commands find the series b
 list one group at a time, from the first entry that they need.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A gap that the archiver has recorded is no corruption, and `RecoveryWindows` rep
 missing cannot be distinguished from a lost object, so they count as one.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 from shardkv.backup.history.archive import (

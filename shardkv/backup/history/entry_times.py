@@ -46,8 +46,6 @@ like a jump. Readings confine such an error to the round in which a clock was se
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ into a new *series*, and `first_series` identifies the group across them (`archi
 `restoring/incident_times.py` dates them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

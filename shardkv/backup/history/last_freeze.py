@@ -5,8 +5,6 @@ logs of their sources, so `put-back --before-loss` must read those logs up to th
 before the failure is repaired, because the repair replaces lost shards with empty ones, which count as newer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv import shardkv_pb2 as pb

@@ -4,8 +4,6 @@ Around a migration, several groups may have a complete copy of a key. The copy w
 newest (`state/ownership.py`). One sweep over the shards' boundaries finds it for all keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush

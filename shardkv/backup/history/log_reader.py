@@ -9,8 +9,6 @@ before the first gap was written after that time, because then no entry in any g
 reason, the watermark is needed only if no entry was certainly written after that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass

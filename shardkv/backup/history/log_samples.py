@@ -5,8 +5,6 @@ or the offset changes. Between those, one sample says as much as thousands, so m
 follows the time since the backup, and not the number of writes. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from math import inf

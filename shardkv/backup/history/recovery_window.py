@@ -10,8 +10,6 @@ recover`. So it is cheap enough for `backup list`, but only `archive_check.py` p
 intact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 `load` uses both modules too, so they must not need the servers' dependencies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 

@@ -16,8 +16,6 @@ Such an entry was written after the end of an archive, so going back costs at mo
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

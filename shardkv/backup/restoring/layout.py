@@ -8,8 +8,6 @@ changes, and carry them out when the run ends. If it is interrupted, the name in
 restore that the map is half done, and was not prepared by the operator.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ key gets its newest value. A pass covers every group that was down at its time, 
 its failure. An incident that had been repaired by then needs an earlier pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.backup.history.archive import ArchivedGroup

@@ -5,8 +5,6 @@ reserve, for a restore once the cluster holds no data. A replica that has not re
 have room.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections import Counter, defaultdict

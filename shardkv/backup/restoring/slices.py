@@ -4,8 +4,6 @@ The sizes come from the rebuilt data instead of the manifest. So they are those 
 for backups of every release.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import closing

@@ -12,8 +12,6 @@ neither a jump of a wall clock nor a restart can shorten it. A missing or corrup
 For that reason the record of an ended hold is never deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -4,8 +4,6 @@ The first backup or archived log records its cluster, because it names the rando
 the locations of earlier releases have an owner too. One that two clusters have shared accepts both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from contextlib import suppress
 

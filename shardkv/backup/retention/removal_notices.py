@@ -16,8 +16,6 @@ A notice is an empty object, for which even a full store usually has room. Its n
 digest. A chunk that matches by chance is padded needlessly, which does no harm.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Iterable, Set
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ A deletion must write its lock (`gc_lock.py`) and a notice (`removal_notices.py`
 the store is full, it deletes the reserve to make room for them. The next backup writes the reserve again.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 

@@ -5,8 +5,6 @@ metadata service, which blocks for minutes on any other machine. So this module 
 is missing.
 """
 
-from __future__ import annotations
-
 import configparser
 import os
 import re

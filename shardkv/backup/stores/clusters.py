@@ -10,8 +10,6 @@ they also list the groups that the cluster once had.
 Operators select a cluster by its *label*: NAME, or NAME/INCARNATION if it has a namesake.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read-ahead with a sliding window, which hides the latency of a store at a bounded cost in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable

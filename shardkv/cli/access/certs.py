@@ -1,7 +1,5 @@
 """The command `certs`, which creates a certificate authority (CA), and certificates signed by it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The commands `admin quota …`, which manage the rate and connection limits of users and key prefixes."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.admin.session import Session

@@ -1,7 +1,5 @@
 """The command `admin revoke`, which revokes certificates and lists the revoked ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

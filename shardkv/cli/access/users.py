@@ -1,7 +1,5 @@
 """The commands `admin user …` and `admin access …`, which manage users and access control."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.admin.access.tokens import new_token, verifier_of

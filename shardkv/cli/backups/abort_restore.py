@@ -1,7 +1,5 @@
 """The command `admin abort-restore`. It is not in `restore.py`, which needs the servers' packages to load."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.cli.shared.options import cluster_options

@@ -1,7 +1,5 @@
 """The command `backup archive`, which archives the logs and, with a schedule, also makes and prunes backups."""
 
-from __future__ import annotations
-
 import signal
 from functools import cache, partial
 from pathlib import Path

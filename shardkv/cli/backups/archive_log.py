@@ -1,7 +1,5 @@
 """Prints the log of `backup archive`. It runs for months, so each line begins with its time."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`backup archive --install`: passes the command's options, credentials and environment on to a service."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The commands `backup …`. The mechanisms are in `shardkv.backup`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from dataclasses import asdict, dataclass, replace

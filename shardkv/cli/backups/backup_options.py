@@ -1,7 +1,5 @@
 """The options that name a backup store, and the output that all commands for backups share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps

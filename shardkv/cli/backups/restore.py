@@ -1,7 +1,5 @@
 """The commands `restore` and `upgrade`, which fill an empty cluster from a backup or from shardkv 0.1."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The options and the output that `restore` and `backup put-back` share. Both rebuild an earlier state."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The commands `admin retain`, which chooses the retained changes, and `history`, which lists them."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from math import ceil

@@ -1,7 +1,5 @@
 """The commands that read and write keys: put, get, delete, scan, incr and their relatives."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -1,7 +1,5 @@
 """The commands `load` and `dump`. The logic is in `shardkv.admin`, the formats in `shardkv.interchange`."""
 
-from __future__ import annotations
-
 import codecs
 import gc
 import shlex

@@ -1,7 +1,5 @@
 """The commands `lock`, which runs a program under a distributed lock like `etcdctl lock`, and `holder`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -9,8 +9,6 @@ orphans, so none escapes. Elsewhere it follows the tree periodically, and misses
 it and exits between two scans.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The command `queue`, which shows the state of a work queue, and puts back or discards buried jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 

@@ -3,8 +3,6 @@
 Each line of a script is an expectation or a write.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, BinaryIO

@@ -1,7 +1,5 @@
 """The command `undo`, which reverts the retained changes of a period."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import click

@@ -1,7 +1,5 @@
 """The command `watch`, which streams the changes of keys."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.admin.errors import INTERRUPTED, Failed

@@ -1,7 +1,5 @@
 """The command `bench`: a closed-loop or open-loop load test. The load generator is in `shardkv.benchmark`."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`bench --compare`: shows saved runs side by side, as a table, as JSON or as a chart."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

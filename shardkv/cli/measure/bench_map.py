@@ -4,8 +4,6 @@ The clerks of the load learn of a change only if it concerns them, so the comman
 runs on the background event loop, where unreachable controllers delay neither the load nor its output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What `bench` shows while it runs: its progress, and a live table or a line for each interval."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 

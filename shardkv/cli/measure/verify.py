@@ -1,7 +1,5 @@
 """The command `verify`: a load that checks every reply. The load and its rules are in `shardkv.verify`."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -3,8 +3,6 @@
 The comparison itself is in `shardkv/observe/collecting/consistency_check.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The command `health`, which checks a replica or node. Container probes take the fast path in `probe.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads single key presses from the terminal in cbreak mode, so that `q` can end a full-screen view."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

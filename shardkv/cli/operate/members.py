@@ -3,8 +3,6 @@
 The logic is in `shardkv.admin.members.membership` and `shardkv.admin.members.leader_transfer`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress

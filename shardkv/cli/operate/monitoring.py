@@ -1,7 +1,5 @@
 """The command `monitoring`, which prints the files of `deploy/` that the package contains."""
 
-from __future__ import annotations
-
 import re
 from importlib.resources import files
 

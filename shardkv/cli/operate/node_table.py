@@ -1,7 +1,5 @@
 """The table of nodes, which `status` and `admin node list` print."""
 
-from __future__ import annotations
-
 from shardkv.cli.shared.output import print_table
 from shardkv.observe.diagnosing.node_summary import node_rows
 from shardkv.shardctrler import nodes_pb2 as pb

@@ -1,7 +1,5 @@
 """The commands `admin node …`, which show and retire nodes, and control their planner."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

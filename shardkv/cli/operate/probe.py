@@ -7,8 +7,6 @@ without this module. On the server's own machine, `--alive` and `--ready` open n
 `run` parses only the command lines that probes use. All others fall back to the click command `health`.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import socket

@@ -1,7 +1,5 @@
 """The command `admin raise-level`, which raises the feature levels at once, or postpones their rise."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.admin.errors import Failed

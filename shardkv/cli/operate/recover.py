@@ -1,7 +1,5 @@
 """The command `recover`, for a group that has permanently lost its quorum. See `members/recovery.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

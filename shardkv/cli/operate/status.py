@@ -1,7 +1,5 @@
 """The command `status`, which is also `admin status`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The table of `status`, with a row for each replica or for each group."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

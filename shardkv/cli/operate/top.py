@@ -1,7 +1,5 @@
 """The command `top`: a live view of load, latency, leaders, replication lag and migrations."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time

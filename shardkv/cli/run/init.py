@@ -1,7 +1,5 @@
 """The command `init`, which founds a cluster of nodes, or gives it new controllers (`node/founding.py`)."""
 
-from __future__ import annotations
-
 import secrets
 from random import Random, SystemRandom
 

@@ -1,7 +1,5 @@
 """The command `node`, which runs the supervisor of one machine, or installs it as a service."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The commands that run one process in the foreground: a controller, a group's replica or a proxy."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

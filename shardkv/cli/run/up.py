@@ -3,8 +3,6 @@
 The logic is in `shardkv/admin/local/local_plan.py`, `local_lifecycle.py` and `startup.py`.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 import time

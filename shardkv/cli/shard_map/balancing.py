@@ -1,7 +1,5 @@
 """The commands `admin auto`, `admin pin` and `admin unpin`, which control automatic balancing."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.admin.shard_map.balancing import query_or_set_mode

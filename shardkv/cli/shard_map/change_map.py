@@ -1,7 +1,5 @@
 """The commands that change the shard map: `admin join`, `leave`, `move`, `split` and their like."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from functools import partial

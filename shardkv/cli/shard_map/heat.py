@@ -1,7 +1,5 @@
 """The command `admin heat`, which draws a heat map of the load by key range and time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

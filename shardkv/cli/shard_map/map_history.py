@@ -1,7 +1,5 @@
 """The command `admin history`, which shows the last changes of the shard map."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import click

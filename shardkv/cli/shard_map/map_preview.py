@@ -1,7 +1,5 @@
 """The option `--dry-run` of the commands that change the shard map."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

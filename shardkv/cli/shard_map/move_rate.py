@@ -1,7 +1,5 @@
 """The command `admin move-rate`, which shows or sets the limit on the speed of migrations."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.admin.session import Session

@@ -1,7 +1,5 @@
 """The command `admin query`, which shows the shard map."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import click

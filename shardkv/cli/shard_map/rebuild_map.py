@@ -1,7 +1,5 @@
 """The command `admin rebuild-map`, which rebuilds the controllers' shard map from the state of the groups."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.admin.errors import convert_errors

@@ -3,8 +3,6 @@
 Both `admin rebuild-map` and `admin leave --data-is-lost` work in these two steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Creates a blocking clerk that is configured from the command's options."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from shardkv.cli.shared.options import find_controllers, find_login, find_tls, run_async

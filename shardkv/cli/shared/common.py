@@ -5,8 +5,6 @@ stdout always has one document: the command's result, or {"ok": false, "error": 
 A command that fails after it has a result prints both in one document (`output.py::defer_json`).
 """
 
-from __future__ import annotations
-
 import importlib
 import math
 import sys

@@ -1,7 +1,5 @@
 """Prints the groups that have left the map, for `status` and `admin leave`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from shardkv.cli.shared.options import find_local_cluster

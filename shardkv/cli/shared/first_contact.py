@@ -7,8 +7,6 @@ The servers may be about to reload their files, such as a renewed certificate or
 that by giving --timeout. The command then ends early only for a defect of our certificate that no reload cures.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import cached_property

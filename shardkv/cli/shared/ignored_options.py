@@ -4,8 +4,6 @@
 check that needs more, such as the state of the cluster, is in the command itself.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Keys as command-line arguments: they are literal, unless the command has the option `--escaped`."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """Key ranges as command-line arguments: START and END, or `--prefix`."""
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ A line breaks only at a space, so addresses, ids and tokens stay whole. A comman
 word.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from itertools import zip_longest

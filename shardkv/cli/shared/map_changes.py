@@ -1,7 +1,5 @@
 """Reports which key ranges a command has split and moved, for people and as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from shardkv.cli.shared.output import print_line

@@ -1,7 +1,5 @@
 """Logs in with a node's certificate, as the commands that manage nodes do."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from shardkv.cli.shared.options import find_login, find_tls

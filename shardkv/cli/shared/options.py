@@ -4,8 +4,6 @@ Each comes from the command line, else from the environment, else from the manif
 ./data/cluster.json. This module stores the options, so commands need no parameters for them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Output formatting: tables for people, JSON for programs, and escaping of untrusted text for terminals."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -3,8 +3,6 @@
 Commands on one key import this module, so rich is imported only when a bar is first drawn.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

@@ -1,7 +1,5 @@
 """The options that `serve` and `node` share, and their TOML file. This module imports no server code."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Collection
 from datetime import date

@@ -1,7 +1,5 @@
 """Runs a coroutine with an admin `Session` that is configured from the command's options."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

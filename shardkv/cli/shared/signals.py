@@ -1,7 +1,5 @@
 """Lets a command clean up after SIGTERM."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

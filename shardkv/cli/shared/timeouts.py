@@ -5,8 +5,6 @@ overlap, and with a dead first name server each takes 5 s. So a default timeout 
 lookup. A timeout that the user has given includes all lookups.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

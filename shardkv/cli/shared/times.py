@@ -1,7 +1,5 @@
 """Reads options such as `--since`, which name a point in time, and says how they were read."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import dataclass

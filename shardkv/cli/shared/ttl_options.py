@@ -1,7 +1,5 @@
 """The time to live (TTL) of a key as a command-line argument."""
 
-from __future__ import annotations
-
 import click
 
 from shardkv.cli.shared.common import Duration

@@ -1,7 +1,5 @@
 """A command's umask: its files are private, except for those that hold no data and are meant to be shared."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

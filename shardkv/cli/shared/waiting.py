@@ -1,7 +1,5 @@
 """Describes what a command waits for while some shards are not served."""
 
-from __future__ import annotations
-
 from shardkv.cli.shared.progress import Progress
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.availability import count_available

@@ -8,8 +8,6 @@ A report has an age, which the controller advances with its monotonic clock. So 
 backup look recent. Only the time for which a controller was down is measured with its wall clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ This shares the event loop with Raft, so no step may take long. A large map is t
 controller's own state instead of being decoded from a reply, and the replicas send brief statuses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

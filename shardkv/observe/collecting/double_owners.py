@@ -8,8 +8,6 @@ That argument needs the source's current state. So, as in Raft's ReadIndex, a ma
 term, and the leader must have applied the log that it had in the first round.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict

@@ -8,8 +8,6 @@ A dialer keeps its connections open. If the process has too few file descriptors
 get such a limit, and their connections are closed after use.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager

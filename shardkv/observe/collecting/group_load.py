@@ -5,8 +5,6 @@ overviews. A process that is new, or whose counters were reset by a restart, has
 overview.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

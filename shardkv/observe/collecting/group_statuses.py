@@ -6,8 +6,6 @@ followers that have stopped replying to it. Such a follower gets only a short wa
 leader alone, and then it replies about as fast as the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 

@@ -8,8 +8,6 @@ Each group on a shard's way names the one before it, so the leaving groups are f
 from the groups of the map. This *trail* never leads to a group that has finished, so those cost nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shardkv.shardctrler.locating.whereabouts import partners_of

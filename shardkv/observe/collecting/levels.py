@@ -1,7 +1,5 @@
 """Finds the feature levels in an overview, and adds the other processes that a rise of the levels concerns."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.observe.collecting.fan_out import FanOut

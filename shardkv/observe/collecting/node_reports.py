@@ -1,7 +1,5 @@
 """Both ends of `node.status`, by which a node describes its own machine, also while no controller is up."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import PurePosixPath
 

@@ -12,8 +12,6 @@ Two reserved group numbers appear here: `CONTROLLERS` is 0, and `SUPERVISORS` st
 of unknown kind. The *candidates* of a host name are its several addresses (`wire/rpc/candidates.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 

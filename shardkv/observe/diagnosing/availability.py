@@ -4,8 +4,6 @@ A moving shard is *available* at its source, although its owner in the map does 
 shards of a group that has yet to learn the latest configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shardkv.observe.collecting.overview import Overview

@@ -1,7 +1,5 @@
 """Checks from the statuses of replicas whether a group's disks can hold the shards that would move to it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

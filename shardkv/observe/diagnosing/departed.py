@@ -5,8 +5,6 @@ readers. A group is reported for as long as it is needed, and for a day after it
 that has stopped is not contacted unless it may hold data (`collecting/leaving_groups.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import inf

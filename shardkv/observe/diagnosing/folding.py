@@ -7,8 +7,6 @@ a pipe, where a script may look for any group or address, only the replicas of a
 of them are named.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 
 from shardkv.observe.collecting.node_reports import node_of

@@ -5,8 +5,6 @@ the missing replicas are known to be without their disks, or the outage has last
 processes that still run record its duration, because a command sees only one moment.
 """
 
-from __future__ import annotations
-
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.availability import unavailable_shards
 from shardkv.observe.diagnosing.survivors import find_survivors, hosted_replica, report_of_node

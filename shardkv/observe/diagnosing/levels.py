@@ -8,8 +8,6 @@ Each process reports its own uptime. So a new leader of the controllers loses no
 two polls is missed. In return, any restart begins the hour again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import ceil

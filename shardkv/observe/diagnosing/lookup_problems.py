@@ -8,8 +8,6 @@ There is one exception. In Kubernetes and in some clouds, the name of a machine 
 a name that does not exist hides nothing if the cluster itself confirms the loss.
 """
 
-from __future__ import annotations
-
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind

@@ -1,7 +1,5 @@
 """Describes the shard migrations in an overview: their progress, which are blocked or stuck, and what helps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from math import inf

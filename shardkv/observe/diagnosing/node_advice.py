@@ -23,8 +23,6 @@ disks, and so *gives them up*. If they started again, they could form a second m
     pods.py              `pod_of`: the commands for a node in Kubernetes, or None for any other node
 """
 
-from __future__ import annotations
-
 import shlex
 
 from shardkv.observe.collecting.node_reports import node_of

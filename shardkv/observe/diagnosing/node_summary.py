@@ -1,7 +1,5 @@
 """Describes the nodes and their planner, and finds groups that depend on a single host or zone."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

@@ -22,8 +22,6 @@ must preserve these invariants, which `tests/cli/operate/test_old_disks.py` chec
 5. Every text about a disk that is not WANTED warns of the recovery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import Enum, auto
 

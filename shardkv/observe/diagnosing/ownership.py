@@ -1,7 +1,5 @@
 """Reports the shards whose owner a recovery or a loss has left in doubt (`shardkv/server/recovery/`)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 

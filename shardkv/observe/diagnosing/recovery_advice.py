@@ -14,8 +14,6 @@ Its `lost` voters are empty unless the group lacks a majority. `symptoms/pods.py
 Kubernetes.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath

@@ -12,8 +12,6 @@ For a group with the voters a, b and c:
     a, b, c    none        a, b, c
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from shardkv.observe.collecting.node_reports import node_of

@@ -1,7 +1,5 @@
 """Reports who is being throttled by a quota. Processes include that only in the statuses that admins get."""
 
-from __future__ import annotations
-
 from shardkv.observe.collecting.overview import Overview
 from shardkv.wire.status import Throttling, reachable
 

@@ -1,7 +1,5 @@
 """The health verdict of `status`, the web page and the metrics, derived from the cluster's problems."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

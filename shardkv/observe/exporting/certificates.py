@@ -1,7 +1,5 @@
 """The metrics of a process's TLS files, which replicas and proxies export alike."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric

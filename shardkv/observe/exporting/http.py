@@ -3,8 +3,6 @@
 It runs on the event loop, with the same admission control as the other listeners.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import cast

@@ -9,8 +9,6 @@ Other commands that run for a long time print through the same kind of queue and
 their output may hang or exit. A full queue drops lines, and a note in their place says how many.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import json

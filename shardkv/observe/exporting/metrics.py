@@ -13,8 +13,6 @@ state, so it gathers the values, and a thread renders them.
 docs/metrics-reference.md is generated from this file, so each name, help text and label must be a literal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

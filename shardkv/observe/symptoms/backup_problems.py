@@ -1,7 +1,5 @@
 """Diagnoses a stopped archiver and an overdue backup, from the records of `collecting/backup_times.py`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from shardkv.observe.symptoms.pods import any_pod

@@ -5,8 +5,6 @@ restriction (§5.4.1) makes it reject each candidate with an older log. So the i
 to win, although every voter runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shardkv.observe.symptoms.phrases import Phrase

@@ -4,8 +4,6 @@ Such a process must never be reported as dead: the advice for a dead process (re
 its data up) does not help, and can destroy data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shardkv.wire.calls import Reason, Rejection, certificate_fault

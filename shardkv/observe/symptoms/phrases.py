@@ -9,8 +9,6 @@ A phrase without facts has its whole text as its topic. So a constant sentence n
 with figures lacks them, it is shown in full, and hides nothing.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable, Iterable, Iterator
 from typing import Self

@@ -6,8 +6,6 @@ manifests of all releases have both. The names of the claims and of the archiver
 deploy/kubernetes-nodes.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

@@ -13,8 +13,6 @@ tells a faster follower to campaign (`raft/protocol/pace.py`).
 informs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

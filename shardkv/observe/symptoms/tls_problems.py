@@ -1,7 +1,5 @@
 """The problems of a process's TLS files, as `status` shows them for replicas and nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shardkv.observe.symptoms.phrases import Phrase, Quotation

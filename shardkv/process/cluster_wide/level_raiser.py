@@ -4,8 +4,6 @@
 the newest level. So any leader finishes a rise that was interrupted, and also raises a group that joins late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

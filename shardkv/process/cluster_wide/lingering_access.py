@@ -3,8 +3,6 @@
 All that is due follows from the replicated state, so the next leader continues the work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

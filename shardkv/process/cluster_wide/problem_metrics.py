@@ -5,8 +5,6 @@ and requests the next, as in HTTP's stale-while-revalidate. Only the controllers
 while it is scraped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

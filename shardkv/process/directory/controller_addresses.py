@@ -11,8 +11,6 @@ A clerk that missed a change of the addresses also gets the new ones from a grou
 controller redirects its callers for as long as it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

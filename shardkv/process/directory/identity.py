@@ -13,8 +13,6 @@ engine is rejected. The identity also contains:
   and 0.3 reject.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

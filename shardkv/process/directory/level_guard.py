@@ -18,8 +18,6 @@ checks against the real state machines:
    committed, and must not lock this release out of its own directory.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

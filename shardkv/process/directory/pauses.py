@@ -15,8 +15,6 @@ and leave no file behind that could have the wrong owner. A script can use flock
     flock DIRECTORY flock DIRECTORY/.lock COMMAND
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

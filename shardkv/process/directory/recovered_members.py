@@ -8,8 +8,6 @@ later ones.
 The file is written after the log, so it may lag, but never names a replica that was not abandoned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -4,8 +4,6 @@ RocksDB aborts the process when an allocation fails, without naming the cause. S
 startup.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import resource

@@ -1,7 +1,5 @@
 """The CPU usage of this machine, so that the balancer moves no load between groups that share their CPUs."""
 
-from __future__ import annotations
-
 import os
 from hashlib import blake2b
 from pathlib import Path

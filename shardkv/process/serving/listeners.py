@@ -3,8 +3,6 @@
 Each listener has its own share of the process's file descriptors. All write to the same audit log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

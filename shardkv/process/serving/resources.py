@@ -1,7 +1,5 @@
 """The real resources that `run.py` opens for a process, and from which the process is assembled."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.observe.exporting.metrics import Metrics

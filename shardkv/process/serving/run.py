@@ -5,8 +5,6 @@ behind them also runs in the simulator. `ControllerProcess` or `GroupProcess` th
 the replica, and serves. After corruption or a full disk, the process restarts itself with `exec`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -5,8 +5,6 @@ Both classes take two callbacks. `on_change` runs after each change of the users
 certificates: at once from what is stored, and then after each change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection

@@ -5,8 +5,6 @@ writes as soon as this replica led it (`shardctrler/upgrades/feature_levels.py`)
 of the data directory, so the earlier release can be started on it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

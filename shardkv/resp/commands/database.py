@@ -1,7 +1,5 @@
 """Redis's numbered databases. Each is the set of keys that share a prefix such as `redis/0/`."""
 
-from __future__ import annotations
-
 from shardkv.resp.commands.numbers import parse_integer
 from shardkv.resp.replies import CommandError
 

@@ -3,8 +3,6 @@
 The cluster stores only TTLs. The proxy converts Unix timestamps to and from TTLs with its own wall clock.
 """
 
-from __future__ import annotations
-
 import time
 
 from shardkv.resp.commands.numbers import parse_integer, supported_ttl

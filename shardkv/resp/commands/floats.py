@@ -4,8 +4,6 @@ Redis computes with C's `long double`, which has a 64-bit significand on x86, an
 So 0.1 + 0.2 is `0.3`, where Python's floats give `0.30000000000000004`. Exact integers emulate that here.
 """
 
-from __future__ import annotations
-
 import re
 
 from shardkv.resp.replies import CommandError

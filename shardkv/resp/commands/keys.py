@@ -1,7 +1,5 @@
 """Redis's commands on whole keys. Each function parses a command's arguments and returns its work."""
 
-from __future__ import annotations
-
 from shardkv.resp.commands.database import select
 from shardkv.resp.commands.numbers import supported_ttl
 from shardkv.resp.replies import OK, SYNTAX_ERROR, CommandError, Reply

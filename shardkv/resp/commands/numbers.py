@@ -1,7 +1,5 @@
 """Parsing of integers and TTLs as Redis clients write them."""
 
-from __future__ import annotations
-
 from shardkv.resp.replies import CommandError
 from shardkv.wire.kv.frames import parse_number
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS, NO_EXPIRY

@@ -4,8 +4,6 @@ A Lua script could not be stopped safely, and would be slow as a transaction tha
 comments, whitespace, the kind of quotes and case, in which the versions of a package differ.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

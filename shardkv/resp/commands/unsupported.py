@@ -3,8 +3,6 @@
 Some packages swallow an error and use a default, so the logged text may be the only clue that a user gets.
 """
 
-from __future__ import annotations
-
 from shardkv.resp.parser import MAX_COMMAND_BYTES, TOO_LARGE
 from shardkv.resp.replies import CommandError
 from shardkv.wire.util.text import format_mib

@@ -5,8 +5,6 @@ A replica that reaches no other machine keeps the time of its last vote running.
 and continues from its log's last entry. Its entries are then dated too early, but never too late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ move it either. Between votes, a step of our wall clock is ignored, because the 
 All clocks are compared as *offsets* from our monotonic clock. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from statistics import median_high, median_low
 from typing import NamedTuple

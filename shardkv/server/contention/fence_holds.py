@@ -16,8 +16,6 @@ opening's `Priority`:
     URGENT  also with a small debt, because the rounds of a reader's groups need not coincide.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass

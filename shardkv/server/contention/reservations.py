@@ -18,8 +18,6 @@ no new feature level. A follower reports its blocked reads to the leader.
 Transactions that contend with each other request their reservations, and get them in order (`turns.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection

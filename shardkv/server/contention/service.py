@@ -2,8 +2,6 @@
 reports of blocked reads (`reservations.py`).
 """
 
-from __future__ import annotations
-
 from shardkv.raft.replica import Replica
 from shardkv.server.contention.reservations import MAX_RETRY_SECONDS, Waiters
 from shardkv.server.contention.turns import Turns

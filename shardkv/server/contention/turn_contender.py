@@ -6,8 +6,6 @@
 two contenders only when one joins, moves or loses its blocker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from dataclasses import dataclass, field

@@ -19,8 +19,6 @@ higher tickets, because a clerk ignores a lower one. And it never gives a new ti
 client than the slow one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 

@@ -14,8 +14,6 @@ A guard must never hold back what its holder's turn needs in order to begin, or 
 That is why the steps of a two-phase commit, and writes to reserved keys, are never held.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.server.contention.reservations import Footprint, Waiters, footprint

@@ -4,8 +4,6 @@ The line knows nothing of time or of fairness. `turns.py` decides who joins and 
 who goes to the end. `turn_contender.py` has the `Contender`, and says when two of them conflict.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence

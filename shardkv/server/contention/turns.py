@@ -89,8 +89,6 @@ replays this.
     820 | A3 WAIT  | A3 DROPPED          | B2       | A is on probation, so A3 first tries without a turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.raft.replica import Replica

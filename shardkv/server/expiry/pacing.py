@@ -18,8 +18,6 @@ The third rule does not apply to a *burst*, whose deadlines are so dense that no
 would be slow for its whole duration, and its keys would still be late.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -9,8 +9,6 @@ operation or a transaction never does, because it may renew a lock or a claim. T
 take the leader longer than their expiry.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.server.throttle import MAX_WAIT_SECONDS, Bill, Bucket, ThrottleReason

@@ -9,8 +9,6 @@ applied. So a stalled disk or process stops the count too, and locks do not expi
 renew them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -7,8 +7,6 @@ Each replica takes a baseline of its own, at its first pull. That is safe at any
 start, because every write from then on is in the journal. A later baseline only skips less.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.state import layout

@@ -4,8 +4,6 @@ The copy sends the whole current value of each key that a write names. So a tiny
 costly as that value. A cost is in bytes, and includes a fixed part for the CPU time of each item.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

@@ -4,8 +4,6 @@ A migrating shard arrives from its source in chunks (`target.py`). Those of a la
 (`tables.py`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The map no longer lists the group, but its replicas can still be replaced while 
 who no longer reach it ask the controllers (`ControllerClient.locate`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

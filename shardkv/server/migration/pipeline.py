@@ -5,8 +5,6 @@ Applying a chunk installs it only if it starts at the cursor in the shard's repl
 advances. So a chunk that is repeated or out of order has no effect, and the pipeline may drop any chunk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Coroutine

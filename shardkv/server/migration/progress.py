@@ -4,8 +4,6 @@ After 10 s without progress, the leader's status of the shard has `stuck_seconds
 code for programs in `reason`. `StallReason` lists the codes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping

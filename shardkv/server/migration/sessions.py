@@ -8,8 +8,6 @@ Dates are only raised, which is always safe. That happens before a chunk enters 
 every release store the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shardkv import shardkv_pb2 as pb

@@ -3,8 +3,6 @@
 The target's leader pulls a shard in chunks (`target.py`): pages of key-value pairs, or SST files (`tables.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ While the disk is slow, a get whose key is not cached waits in a second queue fo
 executed at any time after its barrier, so it holds up neither the other gets nor the next barrier.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

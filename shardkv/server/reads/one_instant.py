@@ -9,8 +9,6 @@ sends the other operations in a new frame. Ending it after every write would be 
 busy group would then lose its prefetched keys again and again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shardkv.server.reads.budget import REPLY_BYTES, REPLY_PAIRS

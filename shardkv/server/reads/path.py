@@ -2,8 +2,6 @@
 admitted operations to `reader.py`. Frames with a single get share a barrier (`batched_gets.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

@@ -4,8 +4,6 @@ Threads load the keys (`storage/prefetch.py`), so the event loop does not wait f
 no values, and so affects only speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -5,8 +5,6 @@ that position. This follows from the applied state alone, so it is right whateve
 (`contention/fence_holds.py`) or of the leader that opened it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

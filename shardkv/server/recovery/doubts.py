@@ -1,7 +1,5 @@
 """Compares a recovered group's shards with the map and with the other groups' copies. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import NamedTuple

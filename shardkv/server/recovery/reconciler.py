@@ -15,8 +15,6 @@ doubt:
 Every step may be repeated, so a new leader simply begins again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -10,8 +10,6 @@ So it is applied, and the recovery's entry lists it for the reconciler, which as
 once it has applied a takeover. That proves the commit, so a finished migration needs no peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Collects the disk usage of a group's voters for the leader's load reports, by polling their statuses."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

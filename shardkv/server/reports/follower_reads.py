@@ -6,8 +6,6 @@ spreads each report evenly over as much time as the report covers. Otherwise a s
 bursts, and the balancer acts only on a load that lasts.
 """
 
-from __future__ import annotations
-
 import heapq
 from dataclasses import dataclass
 

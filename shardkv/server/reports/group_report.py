@@ -1,7 +1,5 @@
 """A group's reply to `raft.report`: its members, and whether anything would miss it if it were deleted."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

@@ -5,8 +5,6 @@ deleted data until it is compacted, so a busy queue that is nearly empty would s
 therefore checks whether sampled keys still exist. That costs a few reads per window, and nothing per write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from statistics import median_low
 

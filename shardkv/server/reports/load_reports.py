@@ -7,8 +7,6 @@ from the boundaries of the SST files; unflushed data is estimated from the bytes
 retried, since the next one follows soon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

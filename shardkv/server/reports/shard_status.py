@@ -1,7 +1,5 @@
 """The shards in the status of a replica, which `admin status` shows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 
 from shardkv.raft.replica import Replica

@@ -14,8 +14,6 @@ The load reports to the controllers compute their own sizes (`load_reports.py`).
 the amount of data, and the balancer needs the space on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A status is encoded in the order in which its fields were set. That would make t
 depend on which service provides a field, and on the order in which the services stop. So it is fixed here.
 """
 
-from __future__ import annotations
-
 from shardkv.wire.status import ReplicaStatus
 
 KEY_ORDER = (

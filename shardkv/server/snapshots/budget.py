@@ -6,8 +6,6 @@ when the first barrier of that round overdraws the bucket again, up to `max_debt
 collect valid tickets from several groups, and neither a nearer clerk nor one with fewer groups can starve it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.server.snapshots.options import SnapshotOptions

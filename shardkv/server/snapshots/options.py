@@ -1,7 +1,5 @@
 """The tuning values of read snapshots at a replica."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.wire.kv.snapshots import IDLE_SECONDS, REFRESH_SECONDS

@@ -7,8 +7,6 @@ is an *orphan*, and is released at once. That covers a timeout, a clerk that gav
 earlier leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Callable

@@ -13,8 +13,6 @@ For example, an entry waits 1 s for its sync, with an idle event loop and 400 kB
 needs 0.1 s for those bytes, so 0.9 s remain. A write may wait for two syncs, so the base latency is 1.8 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.raft.monitoring.log_progress import follower_delay

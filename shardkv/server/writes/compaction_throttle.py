@@ -8,8 +8,6 @@ are those that are small enough for group commit.
 The leader sees only its own engine. A follower with a much slower disk can still stall.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.server.throttle import Bill, Bucket, ThrottleReason

@@ -13,8 +13,6 @@ must not abort it, in this group or from another (`transaction_recovery.py`). Al
 one session, so only the numbers of the parts tell that a frame belongs to a later transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass

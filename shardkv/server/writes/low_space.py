@@ -10,8 +10,6 @@ claim or stamp (`client/queues/keys.py`), which has a few bytes. But no job can 
 it and then fail to store its result or to retry it, and such failures would use up the attempts of every job.
 """
 
-from __future__ import annotations
-
 import re
 
 from shardkv.wire.kv.frames import NO_GROWTH_KINDS, PUT, TRANSACTIONS, MalformedFrame

@@ -1,7 +1,5 @@
 """`shardkv lock`: a command runs on one machine at a time."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

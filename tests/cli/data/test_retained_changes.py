@@ -1,7 +1,5 @@
 """Namespaces, gRPC and `shardkv watch` pass on versions, previous values and the history."""
 
-from __future__ import annotations
-
 import json
 import time
 

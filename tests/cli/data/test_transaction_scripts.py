@@ -1,7 +1,5 @@
 """Lines of `shardkv tx` are split like those of a shell, and their values may be as large as any."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Runs `status` against a simulated cluster, and reads its output."""
 
-from __future__ import annotations
-
 from tests.sim.workloads.console import Console
 
 CAN_STOP = "group 2 has left and is no longer needed: its processes can be stopped"

@@ -1,7 +1,5 @@
 """`status` shows a group that has left until it is stopped, and `--wait` shows what it waits for."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from random import Random

@@ -1,7 +1,5 @@
 """`status` and `leave --wait` call a departed group unneeded only after an archiver has read its log."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest import mock

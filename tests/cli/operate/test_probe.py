@@ -1,7 +1,5 @@
 """The client of the health probes, against every valid reply and against bad ones."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

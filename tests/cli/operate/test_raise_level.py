@@ -1,7 +1,5 @@
 """What `admin raise-level` makes of a leader's reply."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """A process that runs with the wrong secret is never reported as dead, and cannot join."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

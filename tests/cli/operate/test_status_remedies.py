@@ -4,8 +4,6 @@ Each problem is provoked in a simulated cluster. An operator follows the advice 
 problem disappears.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Coroutine, Iterable

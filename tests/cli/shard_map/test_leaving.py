@@ -1,7 +1,5 @@
 """`admin leave` and `--wait`, when an operator repeats or interrupts them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """`--wait` shows the progress of all moves, and by default waits for as long as there is progress."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from types import SimpleNamespace

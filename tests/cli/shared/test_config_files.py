@@ -1,7 +1,5 @@
 """The TOML file of `--config` accepts what the command line accepts."""
 
-from __future__ import annotations
-
 import json
 
 import click

@@ -1,7 +1,5 @@
 """Every key and range that a command prints for later use is valid input, whatever its bytes are."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

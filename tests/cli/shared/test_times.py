@@ -1,7 +1,5 @@
 """Every printed time means the same moment in every option that takes a time, in any time zone."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time

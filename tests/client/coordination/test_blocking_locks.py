@@ -1,7 +1,5 @@
 """Locks of the blocking clerk: with threads, signals and forks."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

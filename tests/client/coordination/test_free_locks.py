@@ -1,7 +1,5 @@
 """A caller that expects a free lock skips its queue. If the caller is wrong, it fares as if it had queued."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest import mock

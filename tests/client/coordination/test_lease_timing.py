@@ -1,7 +1,5 @@
 """What locks, semaphores, registrations and claims survive: slow replies, pauses and outages."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 

@@ -1,7 +1,5 @@
 """Waiting for locks: the order, the bounds, and the fallback for servers without queues."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Locks, semaphores and registrations, as programs use them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from datetime import timedelta

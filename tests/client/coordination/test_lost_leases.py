@@ -1,7 +1,5 @@
 """The event `lost` of locks, semaphore slots and registrations whose key another client writes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

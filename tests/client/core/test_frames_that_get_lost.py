@@ -1,7 +1,5 @@
 """Tests that the clerk reports a true outcome for each operation, whatever happens to its frame in transit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

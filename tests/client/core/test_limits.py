@@ -1,7 +1,5 @@
 """Clerks learn the size limits of keys and values from the servers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """Writes of one clerk to one key take effect in order, through retries, cancelled calls and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from random import Random

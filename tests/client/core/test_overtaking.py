@@ -1,7 +1,5 @@
 """No write overtakes one that its clerk has put ahead of it in a section, whatever postpones that write."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise, product
 from random import Random

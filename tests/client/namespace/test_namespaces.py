@@ -1,7 +1,5 @@
 """Namespaces translate keys and values, and never reach beyond their prefix. Scans page with `after`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import pickle

@@ -1,7 +1,5 @@
 """The workers of a crowded queue take turns to claim jobs, in a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from math import inf

@@ -1,7 +1,5 @@
 """The idle workers of a queue take turns to watch it, in a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

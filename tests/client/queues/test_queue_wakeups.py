@@ -1,7 +1,5 @@
 """A queue's waiting call is woken when another call's scan gives it a reason, and sleeps on otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Work queues, as programs use them, in a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import pickle

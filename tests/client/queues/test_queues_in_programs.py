@@ -1,7 +1,5 @@
 """Work queues with blocking clerks, real servers and the command `shardkv queue`."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """A work queue can shrink while its group's disks are LOW, but cannot grow."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from contextlib import suppress

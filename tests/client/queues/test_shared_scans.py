@@ -1,7 +1,5 @@
 """Concurrent calls of a queue's worker share one scan, and divide its jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from unittest.mock import Mock

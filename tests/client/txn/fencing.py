@@ -1,7 +1,5 @@
 """What the tests of read fences share."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.client.txn.read_fences import RETRY_PRIORITIES, ReadFence, ReadSet

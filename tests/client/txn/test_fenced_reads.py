@@ -1,7 +1,5 @@
 """Atomic reads and transactions that only read are quick while their keys change, and spare the writers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """A signal that interrupts the opening of a blocking clerk's read fence leaves no hold behind."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

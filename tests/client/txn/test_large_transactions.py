@@ -2,8 +2,6 @@
 operation.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 

@@ -1,7 +1,5 @@
 """A transaction with an identity stays atomic, and ends, if the process that repeats it has other parts."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from unittest import mock

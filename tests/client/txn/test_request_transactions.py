@@ -1,7 +1,5 @@
 """Under uvicorn, the dependencies of the manual and the example report success only after the commit."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import socket

@@ -1,7 +1,5 @@
 """Every kind of transaction validates a required lock, even if it does nothing else."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import pytest

@@ -1,7 +1,5 @@
 """The merged ranges of a transaction hold at the servers exactly if all of its pages would."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 

@@ -1,7 +1,5 @@
 """Readers that share a read fence do not hold each other up."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.client.txn.fencing import lose_decisions, ready_clerk, timed, with_two_groups

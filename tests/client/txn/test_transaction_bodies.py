@@ -2,8 +2,6 @@
 an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What a transaction's buffer reads from the servers, and what it expects of them at the commit."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

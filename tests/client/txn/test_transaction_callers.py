@@ -1,7 +1,5 @@
 """Whoever has a transaction may use it. Only overlapping reads and real nesting are rejected."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """What a transaction does when its first way fails: a snapshot, an emulation across groups, or another run."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from unittest import mock

@@ -1,7 +1,5 @@
 """When a transaction accepts calls, how large it may be, and what it reports at its end."""
 
-from __future__ import annotations
-
 import warnings
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A transaction has the clerk's reads under the clerk's names, and so has a namespace's view of it."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """`transactional` works with and without parentheses, and `transact` runs a method."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import ShardClerk, TransactionConflict

@@ -1,7 +1,5 @@
 """A transaction is not applied twice if its first reply was lost and its keys now lie in two groups."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """`history` at a clerk: its start time, and what it makes of a group's pages and failures."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta, timezone
 from math import inf, nan

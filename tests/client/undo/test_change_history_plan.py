@@ -1,7 +1,5 @@
 """The invariants in the docstring of `change_history/plan.py`, against a model of two-phase commit."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from random import Random

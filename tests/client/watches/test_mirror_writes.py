@@ -1,7 +1,5 @@
 """A mirror's versions, conditional writes and `wait`. The tests delay its watch to decide each race."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from unittest import mock

@@ -1,7 +1,5 @@
 """Writes and waits of mirrors with a real cluster: threads, signals, forks and several event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Watches and mirrors as objects, in simulated clusters: timeouts, closing, `Synced`, age and views."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Watches and mirrors with a real cluster: threads, signals, forks and event loops that end."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """What a watch makes of a group's updates: versions, restores, lost changes, and more than it can buffer."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest import mock

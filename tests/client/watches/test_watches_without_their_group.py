@@ -1,7 +1,5 @@
 """Watches whose position is of no use: their group is gone, or their token is from elsewhere."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import urlsafe_b64encode
 from unittest import mock

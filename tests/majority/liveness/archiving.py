@@ -1,7 +1,5 @@
 """An archiver that runs while the faults last, and whose archive must advance."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from types import SimpleNamespace

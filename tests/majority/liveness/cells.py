@@ -3,8 +3,6 @@
 Without nodes, group 1 begins with the shards 1 and 2, group 2 with shard 3, and group 3 with shard 4.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.raft.protocol.space import Space

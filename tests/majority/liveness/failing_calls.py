@@ -4,8 +4,6 @@ The probes cannot show that, because they wait only for calls that must work. `t
 checks the times.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

@@ -4,8 +4,6 @@ No fault loses a disk, because all are repaired in the end. `tests/sim/soaks/dis
 do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import product

@@ -4,8 +4,6 @@ Such a run is costly, so each cell has all rows with one kind of fault, at diffe
 the shards 1 and 2, group 2 with shard 3, and group 3 with shard 4.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.state.ownership import State

@@ -3,8 +3,6 @@
 The model only demands. Where it demands nothing, a call may work or fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import combinations, product

@@ -1,7 +1,5 @@
 """The admin operations. Each is a line for the real command line, and passes the real preflight checks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 from random import Random

@@ -3,8 +3,6 @@
 Each probe has its own clerk and its own keys, so that it cannot profit from what another one has found out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

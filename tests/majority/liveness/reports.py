@@ -1,7 +1,5 @@
 """Checks that `shardkv status` is true while faults last, and that its advice works."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads the facts that the model needs from a simulated world. Nothing here calls a server."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 from shardkv.shardctrler.shard_map import Config

@@ -9,8 +9,6 @@
 6. The faults are repaired, and a group joins if the last one has left. Everything must end and work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """The timers by which an idle replica acts, and the length of a run that outlasts them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from shardkv.raft.quiet_groups.log_aging import AgingOptions

@@ -1,7 +1,5 @@
 """Large states with scaled-down limits: followers catch up from the leader's disk, and memory stays bounded."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from unittest import mock

@@ -1,7 +1,5 @@
 """The life of a backlog's files: for whom they are written, how often they are read, and when they go."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from unittest import mock

@@ -1,7 +1,5 @@
 """The driver's part of a snapshot: when a stream ends, what fits on the disk, and when it is acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

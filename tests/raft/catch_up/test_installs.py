@@ -1,7 +1,5 @@
 """Late messages and crashes around the installation of a snapshot neither stop a replica nor lose data."""
 
-from __future__ import annotations
-
 from random import Random
 
 import google_crc32c

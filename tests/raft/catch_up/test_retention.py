@@ -1,7 +1,5 @@
 """A replica keeps its log for readers outside the group: their leases, and the exact bounds of their lag."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

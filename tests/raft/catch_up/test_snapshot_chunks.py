@@ -1,7 +1,5 @@
 """Tests the sender and the receiver of a snapshot chunk by chunk, in virtual time and without a node."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from dataclasses import replace

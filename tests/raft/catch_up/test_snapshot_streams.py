@@ -1,7 +1,5 @@
 """Tests the start and the end of a snapshot stream, and what the leader may conclude from its end."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -2,8 +2,6 @@
 installing it.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import google_crc32c

@@ -1,7 +1,5 @@
 """Fills a group with keys, and reads the record of its repairs."""
 
-from __future__ import annotations
-
 from shardkv.raft.integrity.corruption import CorruptionHistory
 from tests.sim.raft.group import RaftWorld
 

@@ -2,8 +2,6 @@
 forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests the durable record of corruption, and how the start of a replica resumes a repair from it."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """A log that has lost either end does not open, a power failure never causes that, and `recover` can cut it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from contextlib import closing

@@ -2,8 +2,6 @@
 yet.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests what `force_single_voter` writes into the log of a replica whose group has lost its quorum."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from unittest.mock import Mock

@@ -3,8 +3,6 @@
 The registered disk of replica 1 is 11, that of replica 2 is 22, and so on. Disks 10 and 23 are not registered.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A group records the incarnation of each disk, so a replica that lost its disk cannot rejoin unnoticed."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 from random import Random

@@ -1,7 +1,5 @@
 """Which requests to change the members or the leader are accepted, and what is checked at new members first."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

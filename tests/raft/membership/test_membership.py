@@ -1,7 +1,5 @@
 """Learners and joint consensus: membership changes while the group is serving (thesis §4, etcd's suites)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """What a leader checks before it adds or promotes a replica: its identity, feature level and apply lag."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A replica on an older copy of its directory helps to elect no leader if another replica knows better."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

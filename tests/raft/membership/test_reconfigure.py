@@ -1,7 +1,5 @@
 """Tests each step of a membership change or a leadership transfer, on a bare leader with scripted followers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

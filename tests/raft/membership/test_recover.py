@@ -2,8 +2,6 @@
 boot.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """How a leader judges its followers: for a health check, for its own waits, and as the preferred leader."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """What the status and the health check report about a replica that is silent, damaged or being repaired."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What a replica reports about its log, its members, its followers and its disk space."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

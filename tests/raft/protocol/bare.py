@@ -10,8 +10,6 @@
 `tests/sim/raft/cores.py` has whole groups of cores, with a random order of events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from random import Random
 

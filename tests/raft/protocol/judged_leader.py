@@ -1,7 +1,5 @@
 """A bare leader that judges its own speed by measurements that the test dictates."""
 
-from __future__ import annotations
-
 from math import inf
 
 from shardkv.raft.protocol.pace import Pace, PaceOptions

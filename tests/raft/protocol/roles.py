@@ -1,7 +1,5 @@
 """Bare cores (`bare.py`) that are already in a role and have no work left. Each is replica 1."""
 
-from __future__ import annotations
-
 from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, Index, RequestVoteReply, Term

@@ -1,7 +1,5 @@
 """Which entries a follower with a FULL disk stores, so that a new leader can commit its first entry."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.allowance import FREE_SPACE_DIVISOR, MIN_ALLOWANCE_BYTES, FullDiskAllowance

@@ -1,7 +1,5 @@
 """How a replica and a client estimate a group's time between two of its timestamps."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.clock import EstimatedClock

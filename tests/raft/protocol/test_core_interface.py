@@ -1,7 +1,5 @@
 """The contract between the Raft core and its driver: skipped ticks, pending work, requests and snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.errors import Busy, NotLeader

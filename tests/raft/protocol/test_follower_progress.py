@@ -1,7 +1,5 @@
 """What a leader sends to one follower: probes, the window of appends, backing up, and snapshot backoff."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

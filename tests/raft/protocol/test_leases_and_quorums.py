@@ -1,7 +1,5 @@
 """Tests, on bare Raft cores, the guarantees that leader leases, read rounds and writes in flight depend on."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.log import Log

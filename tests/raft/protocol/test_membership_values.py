@@ -1,7 +1,5 @@
 """Memberships as values: their encoding, their quorums, the steps of a change, and their history in a log."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.membership import (

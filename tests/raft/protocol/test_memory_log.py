@@ -1,7 +1,5 @@
 """The in-memory Raft log: slices, searches by term, and which entries count as durable."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.log import Log

@@ -1,7 +1,5 @@
 """The limits of message validation: the last message that each check accepts, and the first that it rejects."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

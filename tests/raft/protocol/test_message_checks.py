@@ -2,8 +2,6 @@
 violated.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

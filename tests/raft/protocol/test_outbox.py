@@ -1,7 +1,5 @@
 """Tests which messages a replica may send before its write is durable (thesis §3.8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.messages import (

@@ -1,7 +1,5 @@
 """The rule by which a slow leader gives way, on a bare core: each guard, and both sides of each threshold."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -1,7 +1,5 @@
 """How the rule for slow leaders (`test_pace.py`) accounts for time: hangs, load, traffic and past handovers."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """What a leader concludes about a follower's health from its replies and its silences."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.messages import AppendReply

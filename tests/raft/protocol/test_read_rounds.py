@@ -1,7 +1,5 @@
 """ReadIndex on a bare core: a follower's requests, the leader's rounds, and the limits of its lease."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.errors import Busy, NotLeader

@@ -1,7 +1,5 @@
 """Receipts on a bare core: when arriving bytes cause one, and what the leader does with it."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply

@@ -1,7 +1,5 @@
 """The waits that a replica measures, on a bare core."""
 
-from __future__ import annotations
-
 from shardkv.raft.protocol.replica_waits import ReplicaWaits
 from tests.raft.protocol.bare import Core
 

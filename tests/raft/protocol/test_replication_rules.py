@@ -1,7 +1,5 @@
 """Replication on a bare core: CheckQuorum, quiescence, commitment, and what a follower acknowledges."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The timers of a replica: the election timeout, CheckQuorum, the lease promise and disk stalls."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Leadership transfers on a bare core: which followers may take over, and when they are told to campaign."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.errors import Transferring

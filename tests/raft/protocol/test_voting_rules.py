@@ -1,7 +1,5 @@
 """Elections on a bare core: who campaigns, who gets a vote, and which replies count."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol import elections

@@ -1,7 +1,5 @@
 """The estimates of waits and RTTs: when a sample begins, when it ends, and for how long it counts."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.protocol.bulk import HEALTHY_BYTES_PER_SECOND, BulkTraffic

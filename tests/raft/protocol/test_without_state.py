@@ -2,8 +2,6 @@
 leads.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.raft.errors import NotLeader

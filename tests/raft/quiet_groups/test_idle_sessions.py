@@ -1,7 +1,5 @@
 """Sessions expire in groups and controllers to which nobody writes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

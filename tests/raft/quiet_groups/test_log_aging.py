@@ -1,7 +1,5 @@
 """A log that grows slowly is bounded by its entries, and a busy one keeps its length."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Makes transactions contend for hot keys in a small simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.wire.kv.frames import PUT

@@ -1,7 +1,5 @@
 """A transaction in a long line polls rarely, and waits for as long as others are ahead of it."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

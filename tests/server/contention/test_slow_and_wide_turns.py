@@ -1,7 +1,5 @@
 """The turns of slow clients do not add up, and a transaction of any allowed size gets its turn."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

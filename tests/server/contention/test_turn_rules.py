@@ -1,7 +1,5 @@
 """The rules of one leader's line of contending transactions, request by request."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 

@@ -1,7 +1,5 @@
 """Transactions on hot keys take turns: fairly, with little waste, and without waiting long for a lost one."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Reads and single-group writes are served beside a loop of cross-group transactions, and so is the loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

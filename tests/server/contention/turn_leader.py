@@ -1,7 +1,5 @@
 """One leader's line of contending transactions, which a test drives request by request."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.server.contention.reservations import Waiters

@@ -1,7 +1,5 @@
 """The state machine of a migration's source, and the requests with which a target pulls from it."""
 
-from __future__ import annotations
-
 from shardkv import shardkv_pb2 as pb
 from shardkv.state.codec import cursor_to_pb
 from shardkv.wire.kv import frames

@@ -1,7 +1,5 @@
 """Holds a simulated migration at a given step."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.client import AsyncShardClerk

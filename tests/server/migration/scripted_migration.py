@@ -4,8 +4,6 @@ A test lists the chunks that the source sends, lets virtual time pass, and then 
 each pull and has proposed each entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The speed of a shard copy: never slower than clients write, and at full speed while they are idle."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Sequence
 from itertools import count

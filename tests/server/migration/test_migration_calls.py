@@ -1,7 +1,5 @@
 """What a group replies to the other group of a migration, and how it treats calls meant for a third one."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

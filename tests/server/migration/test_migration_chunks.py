@@ -1,7 +1,5 @@
 """How much a migration's source puts into a table or a page under load, and which remainders make it freeze."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

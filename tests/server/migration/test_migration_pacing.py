@@ -1,7 +1,5 @@
 """When the chunks of a migration may start: the pacer, the slots of a source, and the backoff."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

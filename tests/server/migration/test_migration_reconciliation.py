@@ -1,7 +1,5 @@
 """The leader tasks that release outgoing shards, follow the shard map, and copy session entries."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Where a migration's source ends a page, what it sends to an older target, and when it freezes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import count

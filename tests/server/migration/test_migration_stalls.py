@@ -1,7 +1,5 @@
 """How a leader reports a stalled or cancelled migration, and when it checks whether the peer group is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

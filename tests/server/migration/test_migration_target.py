@@ -1,7 +1,5 @@
 """What a migration's target does with each reply of its source, and when it pulls and proposes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The state that a leader's migration tasks keep between requests: prefetched replies, and what is stuck."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

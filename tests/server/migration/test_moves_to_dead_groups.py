@@ -1,7 +1,5 @@
 """Moves that cannot continue, and maps without groups: no key is unavailable for longer than necessary."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

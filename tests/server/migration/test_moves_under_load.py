@@ -1,7 +1,5 @@
 """A move ends whatever the clients write, and slows only the writers of its shard, as far as it must."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

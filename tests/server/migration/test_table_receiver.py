@@ -1,7 +1,5 @@
 """When a migration's target asks for tables, how large they may be, and which ones it accepts."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest import mock

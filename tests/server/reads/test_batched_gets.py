@@ -1,7 +1,5 @@
 """Single gets share a barrier. On a slow disk they load in bounded groups, and each still gets one result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A count that uses the engine's cache equals one that reads every key, however the keys have changed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from itertools import count

@@ -1,7 +1,5 @@
 """Validation of read-only transactions: the reply of one group, and a clerk's conclusion from several."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

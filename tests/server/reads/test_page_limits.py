@@ -1,7 +1,5 @@
 """Scans, snapshots, views, digests and measurements stop exactly at their limits of pairs, bytes or time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import count

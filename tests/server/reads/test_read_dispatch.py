@@ -1,7 +1,5 @@
 """Each read of `OPERATIONS` is executed, authorized and forwarded as a read. Any other kind is rejected."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv import shardkv_pb2 as pb

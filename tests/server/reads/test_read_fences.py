@@ -1,7 +1,5 @@
 """A read fence's closing check notices each change of its keys, and its hold delays only their writers."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from random import Random

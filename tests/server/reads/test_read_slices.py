@@ -1,7 +1,5 @@
 """What a read frame prefetches, and where it lets other tasks run."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Replies are limited in bytes and in time, and each attempt makes progress."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A replica whose keys are on a slow disk overlaps its reads, and goes on serving others meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from math import inf

@@ -1,7 +1,5 @@
 """Reads that cannot leave the event loop end their slices by time, and give the same results on a slow disk."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

@@ -3,8 +3,6 @@
 Group `n` begins with shard `n`. All of `KEYS` are in shard 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from unittest import mock

@@ -3,8 +3,6 @@
 Group `n` begins with shard `n`. `KEY` is in shard 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -3,8 +3,6 @@
 Group `n` begins with shard `n`, and has three replicas. `KEYS` are in shard 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

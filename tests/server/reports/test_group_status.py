@@ -1,7 +1,5 @@
 """Which details a replica reports in its status and its holdings, and when."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A leader's load reports are complete and timely, and their cost does not grow with the data."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from array import array

@@ -1,7 +1,5 @@
 """The sizes of shards in the status."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from unittest import mock

@@ -1,7 +1,5 @@
 """Fills a simulated cluster, and acts while a write barrier is in place."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from unittest import mock

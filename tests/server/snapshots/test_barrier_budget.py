@@ -1,7 +1,5 @@
 """The admission of write barriers: their share of the time, and the turns of clerks."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 from random import Random
 

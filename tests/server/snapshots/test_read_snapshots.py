@@ -1,7 +1,5 @@
 """Read snapshots in a simulated cluster: what they show, what a write barrier blocks, and every limit."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import urlsafe_b64encode
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests that large writes cross the narrow links of a group once, and delay recovery only while they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -4,8 +4,6 @@ Each callback costs virtual time here, several times as much as on a real machin
 the simulated CPU as thousands load a real one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Slow syncs cost latency, but are not mistaken for overload, and overload is not mistaken for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from random import Random

@@ -1,7 +1,5 @@
 """The write path of one replica: large frames in flight, and admission."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from functools import partial

@@ -6,8 +6,6 @@ one group learns its decisions only seconds late, just when the round reads it. 
 time must restore, and may go back only by the difference of the clocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections import Counter

@@ -1,7 +1,5 @@
 """The archiver of `backup_soak.py`: its process, the faults of its calls, and what `status` says about it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress

@@ -5,8 +5,6 @@ corrects the leader's entries by them (`shardkv/backup/history/entry_times.py`),
 none in case of doubt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from statistics import median_low
 

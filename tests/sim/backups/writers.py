@@ -8,8 +8,6 @@ Every write has keys of its own, so a restored state shows exactly which writes 
 4. It has no write twice, and no key that nobody wrote.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

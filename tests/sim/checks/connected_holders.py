@@ -15,8 +15,6 @@ they fail or delay such a call. A clerk that sends no renewal makes no call that
 The check only sets timers, so it does not change the course of a seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence

@@ -6,8 +6,6 @@ and the state file from the bytes that are certainly durable, with the productio
 the message with the result. So a missing sync is detected without relying on luck.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks the cluster time of log entries: it never falls, and follows transactions and migrations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from shardkv import shardkv_pb2 as pb

@@ -16,8 +16,6 @@ differences are correct:
 The check reads the engines' pairs directly and draws no random number, so it does not change a seed's course.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

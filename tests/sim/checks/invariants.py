@@ -3,8 +3,6 @@
 These checks inspect the replicas' internals. The histories that clients see are checked in `tests/check`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from weakref import WeakKeyDictionary, ref

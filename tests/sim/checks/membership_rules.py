@@ -1,7 +1,5 @@
 """Checks that a replica uses the newest membership in its log, also after a truncation (thesis §4.1)."""
 
-from __future__ import annotations
-
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import EntryKind
 from shardkv.raft.replica import Replica

@@ -19,8 +19,6 @@ whole clusters have twins, and a scenario gets them with `in_world(twins=True)`.
   levels 6 to 11 can fail. Below level 6, keys have no versions, and the order has no effect.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from random import Random

@@ -6,8 +6,6 @@ ingest stores an *image* beside it: the last durable state, and the tables since
 `recover_image` puts that image in the state file's place, unless a flush has overtaken it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections import Counter

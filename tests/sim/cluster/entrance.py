@@ -4,8 +4,6 @@ These are the steps of `wire/rpc/server_stream.py`. In a world without an entran
 `GroupServer.handle`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How a replica authorizes a call by its own copy of the users, in the steps of `wire/rpc/server_stream.py`."""
 
-from __future__ import annotations
-
 from shardkv.access.authorizer import AccessControl
 from shardkv.wire.calls import LONG_POLLS, Handler
 from shardkv.wire.rpc.fairness import CONNECTION

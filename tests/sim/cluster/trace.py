@@ -1,7 +1,5 @@
 """The event trace of a simulated cluster: readable lines, and one hash by which two runs are compared."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

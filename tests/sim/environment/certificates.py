@@ -4,8 +4,6 @@ TLS checks a certificate only in the handshake. So a process whose certificate h
 connections, but makes and accepts no new ones. A connection ends when one of its two processes does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

@@ -15,8 +15,6 @@ A failed sync leaves pages that are marked clean but are not on the medium (fsyn
 without writing them, so only rewriting them helps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ The network's addresses are names already, so a lookup only has to succeed. `Sim
 call on a link without a stream. Raft's links are not affected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

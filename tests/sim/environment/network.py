@@ -15,8 +15,6 @@ dies, or after some seconds of silence if the request or the reply was lost. The
 limited as on a real stream. A call's partial replies arrive in order, and before its reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter, deque

@@ -4,8 +4,6 @@ A read on the event loop stops its whole process for that time. A prefetch does 
 later, when its shard has moved, its key is locked, or a snapshot has replaced the database.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

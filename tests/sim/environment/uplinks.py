@@ -7,8 +7,6 @@ streams for at most `queue_seconds`, and then crosses with at least an equal sha
 The time of a message is fixed when it is sent. One that overtakes others delays those that are sent later.
 """
 
-from __future__ import annotations
-
 from tests.sim.loop import world_time
 
 Stream = tuple[str, str]  # A stream is named by its source and its target.

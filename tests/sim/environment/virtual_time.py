@@ -1,7 +1,5 @@
 """Runs an async test in virtual time, without a cluster."""
 
-from __future__ import annotations
-
 from functools import wraps
 
 from tests.sim.loop import run

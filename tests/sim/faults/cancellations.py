@@ -1,7 +1,5 @@
 """The fault of a program that cancels all other tasks, as when it shuts down, and then goes on working."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The ways in which one machine's wall clock can be wrong. Each fault lasts until its task is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Disasters that lose the ends of logs, and an operator who follows the advice of `status` afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -4,8 +4,6 @@ A prepared transaction or a frozen shard normally lasts for milliseconds, so a r
 it. A hold makes it last until `strikes.py` has done its work. Each hold concerns the shard of one key.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from shardkv.state.ownership import ShardDescriptor, State

@@ -4,8 +4,6 @@ Each limit is drawn by itself. Scaling them all by one factor would keep their r
 path too: a source that freezes with fewer items than fit into a chunk never needs a second one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """The ways in which a stopped replica's log loses its beginning or its end, within its recorded extent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """What an admin does after a group or the controllers have lost all their disks."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.sim.workloads.mixed import Workload

@@ -8,8 +8,6 @@ A hold of `holds.py` only delays a protocol, which afterwards takes its usual st
 - a leader logs a change of the members that its successor overwrites.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Sequence

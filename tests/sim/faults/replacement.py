@@ -4,8 +4,6 @@ No process has its `--controllers` updated, and some removed processes keep runn
 must still receive changes of the users, also after a restart, and shards must still migrate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@ combinations are common in some seed. Most faults last a while and overlap with 
 shard map throughout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine

@@ -1,7 +1,5 @@
 """Delays the replies to acquisitions, so that a holder begins with little of its lease left."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Each fault is a coroutine that lasts until it is cancelled. A fault of one proce
 process as its last parameters.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from random import Random

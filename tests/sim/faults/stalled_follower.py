@@ -4,8 +4,6 @@ The faults of `schedule.py` end after seconds, so they cannot show a client that
 replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

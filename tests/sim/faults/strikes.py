@@ -8,8 +8,6 @@ followed by its opposite, so a split is merged again, and a move is cancelled.
 The counts name each strike with the state that was open when it began.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Runs one size of the large simulation, and prints each phase. `bench/large.py` explains the options."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import math

@@ -1,7 +1,5 @@
 """The machines, groups and data of the large simulation, and the clock that drives the model."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from random import Random

@@ -4,8 +4,6 @@ A key is a *position* from 0 to 1. The data is spread evenly, so a shard's size 
 All groups learn a change of the map at the same moment, and a split or merge takes no time.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from itertools import pairwise

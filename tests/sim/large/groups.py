@@ -3,8 +3,6 @@
 It has no log. An election or a change of the members takes no time.
 """
 
-from __future__ import annotations
-
 import json
 
 from shardkv.raft.protocol.membership import majority

@@ -1,7 +1,5 @@
 """A machine of the large simulation. It runs the production agent and controller, and modelled replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A simulated network whose calls take no time, which makes them several times cheaper to simulate."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.wire.calls import Unreachable

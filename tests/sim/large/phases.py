@@ -1,7 +1,5 @@
 """The life of a large cluster, phase by phase, and what each phase has cost."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

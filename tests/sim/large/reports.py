@@ -3,8 +3,6 @@
 Sizes and median keys are exact as of the start of a window. No group is slow, and every machine is half idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

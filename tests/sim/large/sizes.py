@@ -1,7 +1,5 @@
 """The sizes of the large simulation, and the shortcuts that keep each within a few minutes of CPU time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from shardkv.shardctrler.nodes.options import OPTIONS, REPLACE_AFTER_SECONDS, NodeOptions

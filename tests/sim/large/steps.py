@@ -1,7 +1,5 @@
 """Measures the real CPU time of each step, which is one callback on the event loop of a simulated process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from time import process_time

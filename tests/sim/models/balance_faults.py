@@ -7,8 +7,6 @@ replicated clock allows. Operations are applied late, or find that an admin has 
 slow, very slow, full or unreachable for a while, and they join and leave. Migrations take minutes.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Set
 from contextlib import suppress

@@ -4,8 +4,6 @@ A window's operations are a few hundred keys, each of which stands for many. The
 counters (`shardkv/state/shard_load.py`), so the planner sees a sequence of keys as it would in a real cluster.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict

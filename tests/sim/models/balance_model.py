@@ -5,8 +5,6 @@ operations change the map through production code (`shardctrler/machine.py`), an
 need. A virtual hour costs about 0.1 s.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable

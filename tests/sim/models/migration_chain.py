@@ -6,8 +6,6 @@ checks that at most one group serves the shard, that it serves the newest versio
 of it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

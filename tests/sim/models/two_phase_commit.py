@@ -9,8 +9,6 @@ messages that may be delayed, duplicated or lost. `tx_walk.py` chooses the steps
 Every key holds a list, and every write appends to it, so the final values give the order of all writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial

@@ -4,8 +4,6 @@ The goals are judged by the simulator's own knowledge, and share no logic with t
 operator has added a usable node for each one that is lost, full or closed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from shardkv.raft.protocol.space import Space

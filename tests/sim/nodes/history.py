@@ -4,8 +4,6 @@ An operation is something that an operator does, or a fault of a machine that ma
 away first waits until every group can spare one, and adds a node to take its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -5,8 +5,6 @@ on a real machine, every access by path goes to the volume that is mounted at th
 keeps the files that it has opened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sys

@@ -4,8 +4,6 @@
 safety rules at every step.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

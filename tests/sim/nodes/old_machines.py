@@ -4,8 +4,6 @@ While they return, new clerks that know only their addresses write. Each acknowl
 recovered cluster, because the two sides can reach each other. `rules.py` checks that nothing else stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

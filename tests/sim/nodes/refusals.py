@@ -1,7 +1,5 @@
 """Returns the reason for which a simulated cluster of nodes rejects an admin's request."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.shardctrler.client import AdminRefused

@@ -4,8 +4,6 @@ The checks run on every committed step of the planner, on every committed member
 node, and four times a second. They share no logic with the planner.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from copy import copy
 from math import inf

@@ -7,8 +7,6 @@ Every step checks Election Safety, Leader Completeness and State Machine Safety 
 survive, and that a read index covers everything that was committed when the read began.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from random import Random

@@ -4,8 +4,6 @@ The state machine is a list of the applied commands. After every `Ready` of a re
 Figure 3 are checked across the group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -7,8 +7,6 @@ Two invariants are checked. A confirmed change stays in effect until an operator
 again. And the membership never changes while a voter has lost its state machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass

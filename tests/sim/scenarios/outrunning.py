@@ -4,8 +4,6 @@ The simulator's processes need no time, so a narrow link between the two groups 
 the sizes of the migration are a hundredth of those on a local network, which keeps the times and saves CPU.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """One simulated group under a light load, for scenarios with the faults of `faults/slow_parts.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

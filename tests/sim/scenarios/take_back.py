@@ -4,8 +4,6 @@ moves.
 This is a separate scenario, because in the soak few migrations meet these faults at the critical point.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """The users of the seeds with access control, and the check that exactly their forbidden calls are denied."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from typing import NamedTuple

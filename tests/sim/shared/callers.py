@@ -1,7 +1,5 @@
 """Starts the callers and observers of a seed, each in its process, and stops them again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from random import Random

@@ -6,8 +6,6 @@ cycle. A call that has several possible places at a key gets only the edges that
 checker never rejects a correct history, but it can miss a fault among writes of equal values.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The calls of a Python clerk outside transactions. They go to the clerk itself, or to a namespace of it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Checks that a group which pipelines only read can die at any moment without affecting their other keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

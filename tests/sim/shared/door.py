@@ -1,7 +1,5 @@
 """The base class of the callers. Each door to the cluster has a subclass, whose actions record their calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

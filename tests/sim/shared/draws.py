@@ -1,7 +1,5 @@
 """The shared keys, and the random keys, ranges and operations that callers draw from them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from random import Random

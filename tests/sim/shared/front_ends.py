@@ -4,8 +4,6 @@ Only the listeners are missing. A proxy gets the bytes of its clients from a `So
 its calls through the real interceptor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The calls of the service `KV`, from a caller that repeats its writes as docs/grpc.md advises."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress

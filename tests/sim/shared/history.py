@@ -1,7 +1,5 @@
 """What a run records: the calls as their callers have seen them, and the changes of each key."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

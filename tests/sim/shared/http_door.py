@@ -1,7 +1,5 @@
 """The calls of an HTTP client: those of `grpc_door.py` by the Connect protocol, and the routes under `/v1`."""
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

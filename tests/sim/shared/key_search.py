@@ -5,8 +5,6 @@ in two ways. A write must produce the next recorded change, so calls with unknow
 does not stop at the first order, because `checker.py` needs to know what holds in all of them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """Dialers and clerks whose logins the groups know, and which the faults can cut off or pause."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

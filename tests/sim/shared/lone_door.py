@@ -4,8 +4,6 @@ Such a write is on its way for a few milliseconds, so a fault at a random time a
 write itself attracts the fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.client.core.transport.direct import Attempt, Reply, Result, Route

@@ -1,7 +1,5 @@
 """Translates between the operations of the model and the messages of kv.proto."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Any

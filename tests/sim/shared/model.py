@@ -6,8 +6,6 @@ known in advance. A scan is a read of each key in its range. `checker.py` search
 which this model gives every reply.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

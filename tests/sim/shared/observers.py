@@ -3,8 +3,6 @@
 The checker has to explain each of those changes by the model, so this judges the observers by the model too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Judges one listing of the change log by the recorded changes of its keys."""
 
-from __future__ import annotations
-
 from tests.sim.shared.checker import WrongReply
 from tests.sim.shared.door import Run
 from tests.sim.shared.draws import keys_in

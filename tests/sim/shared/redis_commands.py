@@ -1,7 +1,5 @@
 """Draws Redis commands, each with its operations in the model, and the meaning of its reply."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The calls of a Redis client: commands, pipelines, and transactions with `WATCH` or with a `once:` id."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

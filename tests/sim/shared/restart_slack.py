@@ -3,8 +3,6 @@
 Such a leader does not know its group's feature level, so it cannot log the exact time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from unittest import mock

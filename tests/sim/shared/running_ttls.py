@@ -1,7 +1,5 @@
 """Checks that TTLs run in a healthy cluster. The model lets them pause, because it knows nothing of leaders."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.sim.shared.checker import WrongReply, describe

@@ -3,8 +3,6 @@
 The model makes no allowance for them: each write must become a change of its key, which every watch delivers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

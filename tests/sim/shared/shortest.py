@@ -1,7 +1,5 @@
 """Shortens a wrong history, as far as that is cheap, so that `checker.py` can print it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 

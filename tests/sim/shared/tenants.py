@@ -3,8 +3,6 @@
 They gain none, because a delayed write that was forbidden when it was sent could then take effect.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from math import inf
 

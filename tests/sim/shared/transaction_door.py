@@ -1,7 +1,5 @@
 """Adds a clerk's transactions and snapshots to the calls of `clerk_door.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The faults, holds and strikes of the other soaks, and a few more that aim at callers and observers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each call is in the namespace of one family. Its neighbours have keys too, and s
 api.md: "A key that equals the prefix is not in the namespace."
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from shardkv import Change, Reset, Synced

@@ -1,7 +1,5 @@
 """Judges the events of one watch by the recorded changes of its keys."""
 
-from __future__ import annotations
-
 from math import inf
 
 from shardkv import Change, Reset, Synced

@@ -12,8 +12,6 @@ may reject only a time that `backup list` does not offer, because it is in a lis
 Finally, `backups/archive_ends.py` ends the archive of a second cluster in the middle of transactions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tempfile

@@ -5,8 +5,6 @@ seconds, so splits, merges and moves overlap, also with those of admins. `checks
 migrating shard is split or merged. At the end, the history must be linearizable, and every insert must exist.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

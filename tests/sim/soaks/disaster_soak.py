@@ -11,8 +11,6 @@ also before the first is repaired. The checks are:
 - The advice ends every problem, `put-back` brings back the archived keys, and a new backup succeeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

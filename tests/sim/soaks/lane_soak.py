@@ -5,8 +5,6 @@ history, and `workloads/returning_shard.py` the expiry of a load whose shard kee
 clerk reaches its limit of outstanding operations. The counts show which of the clerk's paths a run has taken.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ cancelled. In the end, a partition or an outage of the cluster outlasts all time
 `workloads/locks.py` and `workloads/registrations.py` have the checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

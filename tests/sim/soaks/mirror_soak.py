@@ -5,8 +5,6 @@ must be at all other keys of that write within its range. Mirrors are opened thr
 Small limits make them list in pages, read the change log, and discard what they hold.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -7,8 +7,6 @@ Meanwhile nodes and processes crash, the network is partitioned, and the control
 has committed a step. At the end these faults stop, and the cluster must reach the goals of `nodes/goals.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import sys

@@ -6,8 +6,6 @@ Some claims are slow, and in some seeds the clerks' tasks are cancelled. Every t
 and one worker, so the jobs must keep their order. `workloads/queues.py` has the checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -5,8 +5,6 @@ reaches the rare interleavings of Raft itself. `python -m tests.sim.soaks.raft_s
 seeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from random import Random

@@ -4,8 +4,6 @@ It takes the options of `run_soaks.py`. The measurements of all runs add up in `
 measured source changes. `--seeds 0` prints only the list.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

@@ -3,8 +3,6 @@
 It goes on after a failure. At the end it lists the failed soaks with their seeds, and then exits with 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import traceback

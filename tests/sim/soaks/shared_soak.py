@@ -4,8 +4,6 @@ Clerks and the callers of gRPC, HTTP and Redis all work on the same few dozen ke
 shards move. Watches and a mirror observe those keys. `shared/model.py` must then explain every reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

@@ -6,8 +6,6 @@ throughout. Then the faults stop, the cluster must converge within a bounded vir
 checked for linearizability. `--seed N --trace` prints what happened, line by line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

@@ -7,8 +7,6 @@ most of the CPU goes into those states. Each seed also runs one further workload
 Only this soak lets steps race and fail (`faults/races.py`), and shrinks single limits (`faults/limits.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -5,8 +5,6 @@ counts. So a refactoring that changes no behaviour changes no line of the output
 two outputs of `--trace`, whose lines begin with the hash so far.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 from importlib import import_module

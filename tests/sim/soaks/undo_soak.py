@@ -6,8 +6,6 @@ The undo is repeated after each outage. It may be refused only if a rival has wr
 survive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress

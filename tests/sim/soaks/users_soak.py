@@ -7,8 +7,6 @@ may succeed. A stale read may, at a replica that is cut off, but must not show a
 Meanwhile, a user who keeps its permissions must never be denied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -5,8 +5,6 @@ however many calls fail or have an unknown outcome. The faults stop before the l
 pass, and leave nothing but the application's keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -6,8 +6,6 @@ recovered from a replica that lags, or an earlier backup is restored into a new 
 the admin operations of `faults/schedule.py` happen between these steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """One seed of `backup_soak.py` for each of its sets of faults, and two without the cluster time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.soaks import backup_soak

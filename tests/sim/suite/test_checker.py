@@ -5,8 +5,6 @@ executes each operation at some point between call and reply, so they are linear
 most of them non-linearizable.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Sequence
 from dataclasses import replace

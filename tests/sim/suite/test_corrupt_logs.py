@@ -1,7 +1,5 @@
 """The planner replaces a replica whose Raft log is corrupt without the usual wait, and keeps a record of it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from unittest import mock

@@ -1,7 +1,5 @@
 """The direct path, step by step: the races between callers, and takeovers of writes that were applied."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from unittest import mock

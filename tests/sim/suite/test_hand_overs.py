@@ -1,7 +1,5 @@
 """The comparison at each hand-over of a shard accepts correct migrations, and finds each kind of loss."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A reduced `make bench-large` that checks counts, and the checks on which the large benchmarks rely."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The direct path is linearizable, exactly-once and ordered under faults, moves and signals."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

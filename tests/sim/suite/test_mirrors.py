@@ -1,7 +1,5 @@
 """Mirrors that write, while shards move, split and merge, and replicas restart and lose their changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

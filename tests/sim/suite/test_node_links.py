@@ -1,7 +1,5 @@
 """A node whose link to the controllers' leader is broken sends its heartbeats through another controller."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests clusters of nodes in the simulator: single scenarios, random histories, and planted violations."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from dataclasses import replace

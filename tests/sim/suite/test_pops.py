@@ -1,7 +1,5 @@
 """Of many concurrent pops, exactly one gets each value: under contention, and through faults and moves."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`lane_soak.py`, `strike_soak.py` and `grpc_callers.py` reach the rare paths for which they exist."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Runs a few seeds of the simulations of read snapshots and read fences. Their modules can run more."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.helpers.cases import cases

@@ -1,7 +1,5 @@
 """Tests the checker of strict serializability against brute force, and then uses it on the clerk's calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from itertools import permutations

@@ -4,8 +4,6 @@ What a seed exercises changes whenever the scenarios do. So a bug that a seed ha
 of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Shards that move as tables, in the simulator: crashes, corrupt tables, snapshots, backups and the archive."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The check of timeouts finds the calls that are late, unless their process was paused."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the planner in the simulator with nodes that send heartbeats, but on which replicas do not work."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from unittest import mock

@@ -1,7 +1,5 @@
 """The simulator's shared uplinks: bulk data uses all of the bandwidth, and delays other streams a little."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim import loop

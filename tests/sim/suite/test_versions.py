@@ -1,7 +1,5 @@
 """Runs a few seeds of `version_soak.py`, and checks that they exercise what it claims to check."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -4,8 +4,6 @@ A command is synchronous: it passes its work to an event loop on another thread,
 loop does that work. One of the two threads always waits for the other, so a run is deterministic.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import nullcontext
 from queue import SimpleQueue

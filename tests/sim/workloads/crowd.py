@@ -5,8 +5,6 @@ are far apart. So a result that reaches the wrong caller, a write that is lost o
 show at once, without a search for a linearization.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

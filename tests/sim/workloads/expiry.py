@@ -4,8 +4,6 @@ It checks that no key expires early, that none comes back, and that in the end a
 gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ the replicas report every value that they apply. Each value ends with the number
 a history shows whether a write was lost, repeated or applied out of order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ They try a key at once, and wait with a watch if it is taken. So they can overta
 ticket, and take a key for which the leader has just given a turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.client import AsyncShardClerk, LockTimeout

@@ -5,8 +5,6 @@ that every lock is free in the end. A holder that is connected all the time must
 (`checks/connected_holders.py`). Every third clerk ignores the locks' queues, as gRPC clients do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from random import Random

@@ -3,8 +3,6 @@
 It takes the same steps as the blocking driver, on the simulated network. A task stands for a caller's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """A mixed client workload that records its history, and checks it for linearizability."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter

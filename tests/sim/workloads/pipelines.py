@@ -8,8 +8,6 @@ Some writes are large, or part of a large batch, so the writes to one key take d
 bursts, a transaction rewrites the key's value. Its commit may overtake them, which must change nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from contextlib import suppress

@@ -11,8 +11,6 @@ may lie in another group. The checks are:
 6. A lone worker gets a lone producer's jobs in order, as `docs/queue.md` promises.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress

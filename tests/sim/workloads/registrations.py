@@ -5,8 +5,6 @@
 3. No key outlasts its registration by more than its TTL.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

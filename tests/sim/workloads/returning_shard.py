@@ -3,8 +3,6 @@
 The sweep (`shardkv/state/timers.py`) must then spare the timers that have returned, or their keys never expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -13,8 +13,6 @@ precedes the append, which it has not read. But it follows the witness's read, i
 after that. This cycle fails the check for strict serializability.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count

@@ -1,7 +1,5 @@
 """A workload in which a loop of cross-group transactions locks keys that other clients need."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random

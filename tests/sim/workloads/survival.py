@@ -4,8 +4,6 @@ An acknowledged token must stay, unless no complete copy that has survived the d
 applied twice. A transaction that no disaster has met is applied to both of its keys, or to neither.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -10,8 +10,6 @@ clerks inside gateways. It checks two layers:
 The check only sets timers, so it does not change the course of a seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable

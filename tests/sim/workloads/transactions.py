@@ -5,8 +5,6 @@ token to one. So the final values give the order of the writes, and each read sh
 (`check.serializability.check_appends`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter

@@ -1,7 +1,5 @@
 """Users that lose permissions, and calls that go straight to one replica with what they have lost."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -7,8 +7,6 @@
 Every written value is unique. So a value identifies its write, even if the writer never got a reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -5,8 +5,6 @@ It checks that no change is missed or delivered twice and that a reset never goe
 with a saved token. In the end all watchers must have the current values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

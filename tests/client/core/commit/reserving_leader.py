@@ -1,7 +1,5 @@
 """A fake leader whose reply to reservations the test sets, and transactions to reserve."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

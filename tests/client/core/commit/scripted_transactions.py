@@ -3,8 +3,6 @@
 A script is a list of replies. Each request gets the next one, and the last one repeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from itertools import pairwise

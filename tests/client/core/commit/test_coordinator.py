@@ -2,8 +2,6 @@
 expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

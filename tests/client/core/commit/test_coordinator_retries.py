@@ -1,7 +1,5 @@
 """When the coordinator backs off, queues or probes, and how it continues the work of another process."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

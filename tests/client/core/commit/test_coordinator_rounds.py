@@ -1,7 +1,5 @@
 """The messages with which the coordinator decides a transaction, and how it ends at a deadline or a close."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from math import inf

@@ -1,7 +1,5 @@
 """A chain of cross-group transactions on one key may be longer than Python's stack is deep."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

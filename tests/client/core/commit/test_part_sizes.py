@@ -1,7 +1,5 @@
 """The clerk predicts which parts the servers can hold, and divides a transaction accordingly."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.client.core.commit.part_sizes import (

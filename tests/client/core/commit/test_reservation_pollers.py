@@ -1,7 +1,5 @@
 """Few of a clerk's transactions poll for one key, and the others wait in the clerk while the line advances."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from math import inf

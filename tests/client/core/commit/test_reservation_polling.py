@@ -1,7 +1,5 @@
 """How a reservation polls the leaders of its groups, and what a clerk remembers about contended keys."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

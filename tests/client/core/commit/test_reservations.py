@@ -1,7 +1,5 @@
 """What a transaction's reservation requests from a leader, and when it does without a turn."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

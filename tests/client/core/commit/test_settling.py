@@ -1,7 +1,5 @@
 """`settle` keeps its claim through every failure, and confirms only a transaction whose writes were applied."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from unittest import mock

@@ -1,7 +1,5 @@
 """How a transaction is split into the parts of a two-phase commit."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.client.core.commit.participants import span_of, split_to_fit

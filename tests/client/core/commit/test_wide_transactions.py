@@ -1,7 +1,5 @@
 """Transactions over more shards than they may have parts, so that the shards of a group share a part."""
 
-from __future__ import annotations
-
 import pytest
 
 from shardkv.wire.kv.transactions import MAX_PARTS

@@ -3,8 +3,6 @@
 Such a call is either executed or rejected. It never hangs, and never harms the clerk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import subprocess

@@ -1,7 +1,5 @@
 """A program cancels all other tasks, and goes on using its async clerk, whose background work continues."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

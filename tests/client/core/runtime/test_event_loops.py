@@ -1,7 +1,5 @@
 """An async clerk binds to each event loop that uses it, and cleans up when that loop ends."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A finalizer frees what a collected object has left behind, but only in the process that owns it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A blocking clerk that was created before a fork works in the child, and the parent's is unaffected."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

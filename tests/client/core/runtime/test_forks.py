@@ -1,7 +1,5 @@
 """A forked child is not affected by the clerks of its parent. These tests need no server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

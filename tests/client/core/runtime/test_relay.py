@@ -1,7 +1,5 @@
 """Callers of the blocking clerk wake each other, and none waits for a caller that cannot run."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

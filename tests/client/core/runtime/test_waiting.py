@@ -1,7 +1,5 @@
 """The primitives with which blocking calls wait for the background thread."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Helpers for the tests of the direct path."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

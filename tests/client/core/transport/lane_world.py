@@ -1,7 +1,5 @@
 """A simulated cluster for the tests of a clerk's lanes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from shardkv.client.core.operations import BULK_LANE

@@ -1,7 +1,5 @@
 """The batch of a lone blocking caller takes the direct path, and has the same effects as in the core."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Once a drained group's machines are off, the first call of an idle client succeeds soon."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

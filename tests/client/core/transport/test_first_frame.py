@@ -1,7 +1,5 @@
 """The first frame for a group goes to a guessed replica, whose machine may be off."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

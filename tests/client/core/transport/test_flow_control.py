@@ -1,7 +1,5 @@
 """The congestion window of a batcher shrinks when its group is overloaded, and grows again afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

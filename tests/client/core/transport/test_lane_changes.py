@@ -1,7 +1,5 @@
 """Calls whose lane is guessed, chosen late, or changed on the way (`client/core/transport/lanes.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """One caller's trouble does not reach the other callers of its clerk (`client/core/transport/lanes.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import count

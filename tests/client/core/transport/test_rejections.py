@@ -1,7 +1,5 @@
 """The class of a clerk's error depends on the reason of the rejection, never on text that a user has chosen."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

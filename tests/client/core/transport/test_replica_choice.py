@@ -1,7 +1,5 @@
 """Replica selection: leader hints, round-robin reads, near replicas and the follower-read fallback."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """A clerk uses a group's own shard boundaries while they differ from its map, and returns to the map later."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

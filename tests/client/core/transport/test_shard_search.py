@@ -1,7 +1,5 @@
 """Callers reach the group that serves a shard, although its owner in their shard map is down or has lost it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """A clerk warns once a minute while its calls wait long, and names the cause."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from unittest.mock import Mock
