@@ -28,9 +28,11 @@ COPY wire wire
 COPY raft raft
 COPY shardctrler shardctrler
 COPY shardkv shardkv
+COPY shardkv_ops shardkv_ops
+COPY shardkv_addons shardkv_addons
 COPY client client
 RUN /opt/shardkv/bin/pip install --quiet --no-compile --no-deps --no-build-isolation . \
- && $COMPILE /opt/shardkv/lib/*/site-packages/shardkv \
+ && $COMPILE /opt/shardkv/lib/*/site-packages/shardkv* \
  && /opt/shardkv/bin/pip check && /opt/shardkv/bin/pip uninstall --yes --quiet setuptools
 
 FROM base

@@ -31,11 +31,11 @@ from rocksdict import AccessType, Options, Rdict
 
 from bench.command import chosen_scenarios
 from bench.live import REST_SECONDS, Appenders, LiveCluster, in_background
-from shardkv.cli.shared.options import run_async
 from shardkv.client import AsyncShardClerk, Change, Reset, ShardClerk
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.status import fetch_status
+from shardkv_ops.cli.shared.options import run_async
 
 MAX_VALUE = 1 << 20
 COUNTER_SUFFIX = b"/number"  # The suffix of the keys that `watch` writes.

@@ -24,7 +24,6 @@ from bench.command import ROOT, Command, positive, some_of
 from bench.hostile_side import KINDS, PLAIN_KINDS, RAMP_SECONDS, TLS_KINDS, anonymous_hello
 from bench.live import SHARDKV, LiveCluster, attempt
 from shardkv.client import AsyncShardClerk, Login, Tls
-from shardkv.local.processes import Process
 from shardkv.raft.protocol.messages import Envelope, RequestVote
 from shardkv.raft.transport import encode_batch
 from shardkv.wire.rpc.dialer import Connection
@@ -34,6 +33,7 @@ from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import client_context_factory
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import split_address
+from shardkv_ops.local.processes import Process
 
 TERM = 2**64 - 1
 ATTACKERS = 2  # The connections are spread over this many processes, because one has too few file descriptors.

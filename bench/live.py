@@ -10,10 +10,10 @@ import threading
 import time
 from collections.abc import Callable
 
-from shardkv.benchmark.workload import DEFAULT_RUN_NAME
 from shardkv.client import ShardClerk, ShardKVError
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV, ClusterFailed, ThrowawayCluster
+from shardkv_addons.benchmark.workload import DEFAULT_RUN_NAME
+from shardkv_ops.local.ports import free_port_base
 
 __all__ = ["REST_SECONDS", "SHARDKV", "Appenders", "LiveCluster", "attempt", "free_port_base", "in_background"]
 

@@ -14,10 +14,10 @@ from resource import RUSAGE_CHILDREN, getrusage
 from bench.command import Command
 from bench.live import LiveCluster
 from bench.pair_load import cpu_ns
-from shardkv.benchmark.driver import LoadPlan
-from shardkv.benchmark.results import INTERVAL_SECONDS
-from shardkv.benchmark.workers import Job, measure_capacity, run_at_rate
-from shardkv.benchmark.workload import WORKLOADS, Workload
+from shardkv_addons.benchmark.driver import LoadPlan
+from shardkv_addons.benchmark.results import INTERVAL_SECONDS
+from shardkv_addons.benchmark.workers import Job, measure_capacity, run_at_rate
+from shardkv_addons.benchmark.workload import WORKLOADS, Workload
 
 CHART_PATH = Path(__file__).resolve().parent.parent / "build" / "overload.svg"
 # The loads, as multiples of the capacity. The last one shows how soon the cluster recovers.

@@ -25,7 +25,7 @@ from typing import Any
 from bench.command import WORKING_TREE, Command, positive, revision, some_of
 
 ROOT = Path(__file__).resolve().parent.parent
-SHARDKV = ["-m", "shardkv.cli.main"]
+SHARDKV = ["-m", "shardkv"]
 LOAD = [str(ROOT / "bench" / "pair_load.py")]
 SHARDS = 8
 COMMAND_SECONDS = 300.0

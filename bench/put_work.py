@@ -28,10 +28,10 @@ from pathlib import Path
 from types import CodeType
 
 from shardkv import AsyncShardAdmin, AsyncShardClerk
-from shardkv.local.ports import free_port_base
-from shardkv.process.options import ProcessOptions
-from shardkv.process.serving.run import serve
 from shardkv.raft import disk
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.process.options import ProcessOptions
+from shardkv_ops.process.serving.run import serve
 
 # A lone put takes about this long. No timer is a multiple of it, or rounding would decide when that fires.
 STEP_SECONDS = 0.00107

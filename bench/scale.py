@@ -32,9 +32,7 @@ from typing import Any
 from bench.command import chosen_scenarios
 from bench.cpu import cpu_seconds
 from bench.live import KEEP_KEYS, LiveCluster, free_port_base
-from shardkv.benchmark.workload import bench_key
 from shardkv.client import AsyncShardClerk, Change, ShardClerk
-from shardkv.local.processes import Process
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
@@ -42,6 +40,8 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.util.text import plural
+from shardkv_addons.benchmark.workload import bench_key
+from shardkv_ops.local.processes import Process
 
 
 def report(text: str) -> None:

@@ -8,12 +8,12 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from shardkv.process.serving.group_process import GroupProcess
 from shardkv.server.reports.load_reports import OPTIONS as REPORTS
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER
 from shardkv.state.shard_load import MIN_STRIDE
 from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.ingest import TABLE_BYTES
+from shardkv_ops.process.serving.group_process import GroupProcess
 
 SCALE = 64
 UNKNOWN_MACHINE = (0, 0, 0)
@@ -37,4 +37,4 @@ def serve() -> None:
         # The balancer does not spread a load over groups that share a machine without an idle processor.
         mock.patch.object(GroupProcess, "sample_cpu", return_value=UNKNOWN_MACHINE),
     ):
-        runpy.run_module("shardkv.cli.main", run_name="__main__")
+        runpy.run_module("shardkv", run_name="__main__")

@@ -19,11 +19,11 @@ from bench.command import Command, absolute_path, seconds
 from bench.live import KEEP_KEYS, LiveCluster
 from bench.vs_etcd.cluster import GO, GO_CODE
 from bench.vs_etcd.stores import Etcd
-from shardkv.benchmark.workload import bench_key
 from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.util.text import plural
+from shardkv_addons.benchmark.workload import bench_key
 
 KEYS, VALUE_BYTES = 20_000, 256
 LONE_ROUNDS = 500

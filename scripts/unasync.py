@@ -4,7 +4,7 @@
     python -m scripts.unasync --check    # Lists the stale ones, as `make lint` does.
 
 The one real difference, how a call reaches the clerk's core, is in `client/_async/driver.py` and
-`client/_sync/driver.py`. For `ShardAdmin`, it is in `shardkv/admin/api/drivers.py`.
+`client/_sync/driver.py`. For `ShardAdmin`, it is in `shardkv_ops/admin/api/drivers.py`.
 """
 
 import re
@@ -26,7 +26,7 @@ CLIENT_API = (
 )
 MADE = {
     **{f"client/_async/{name}.py": f"client/_sync/{name}.py" for name in CLIENT_API},
-    "shardkv/admin/api/async_admin.py": "shardkv/admin/api/blocking_admin.py",
+    "shardkv_ops/admin/api/async_admin.py": "shardkv_ops/admin/api/blocking_admin.py",
 }
 
 

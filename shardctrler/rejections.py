@@ -30,7 +30,7 @@ class RejectionCode(StrEnum):
     TOO_LARGE = "TooLarge"
     TOO_MANY_QUOTAS = "TooManyQuotas"
     TOO_MANY_USERS = "TooManyUsers"
-    UNSAFE = "Unsafe"  # The request could do harm. See `shardkv/process/cluster_wide/preflight.py`.
+    UNSAFE = "Unsafe"  # The request could do harm. See `shardkv_ops/process/cluster_wide/preflight.py`.
     UNKNOWN_GROUP = "UnknownGroup"
     UNKNOWN_NODE = "UnknownNode"
     UNKNOWN_QUOTA = "UnknownQuota"

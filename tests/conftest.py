@@ -120,7 +120,7 @@ def _same_process_state():
     With a command's handlers, the tests could not be interrupted. A command may also have made this process
     adopt orphans. The detached servers of later tests would then remain as zombies, and never seem to stop.
     """
-    if (options := sys.modules.get("shardkv.cli.shared.options")) is not None:
+    if (options := sys.modules.get("shardkv_ops.cli.shared.options")) is not None:
         options.forget_options()
     umask = os.umask(0o077)
     os.umask(umask)

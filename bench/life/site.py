@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from bench.live import SHARDKV, free_port_base
-from shardkv.local.cluster import Cluster
-from shardkv.local.errors import ClusterError
-from shardkv.local.processes import Process
-from shardkv.process.secret_file import MANIFEST
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.errors import ClusterError
+from shardkv_ops.local.processes import Process
+from shardkv_ops.process.secret_file import MANIFEST
 
 POLL_SECONDS = 0.05
 

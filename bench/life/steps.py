@@ -10,7 +10,7 @@ from bench.life.data import END, START, Dataset, Digest
 from bench.life.meter import CALL_TIMEOUT_SECONDS, disk_bytes
 from bench.life.site import Site
 from shardkv.client import AsyncShardClerk
-from shardkv.local.errors import ClusterError
+from shardkv_ops.local.errors import ClusterError
 
 EMPTY_BYTES = 250_000_000  # An empty cluster may keep this much, most of it in Raft logs.
 FREEING_SECONDS = 600.0

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import ClassVar
 
 from shardkv import Tls
-from shardkv.local.ports import free_port_base
+from shardkv_ops.local.ports import free_port_base
 
 GO_CODE = Path("/usr/share/gocode")  # Debian's -dev packages put Go sources here.
 START_SECONDS = 60.0

@@ -19,7 +19,7 @@ func connect(addresses []string, turn int) (connection, error) {
 	return connection{client}, err
 }
 
-// This returns the same key for a number as shardkv/benchmark/workload.py::bench_key.
+// This returns the same key for a number as shardkv_addons/benchmark/workload.py::bench_key.
 func key(number int) string {
 	mixed := uint64(number) * 0x9E3779B97F4A7C15 % (95 * 95)
 	return fmt.Sprintf("%c%c/bench/%012d", 0x20+mixed/95, 0x20+mixed%95, number)

@@ -18,8 +18,8 @@ from bench.vs_etcd.processes import Target, Workers
 from bench.vs_etcd.stores import Etcd
 from bench.vs_etcd.table import format_number, format_ratio, markdown
 from shardkv import Login, Tls
-from shardkv.process.certificates import Authority
 from shardkv.wire.security.auth import NodeName
+from shardkv_ops.process.certificates import Authority
 
 # A round maps the name of a load, such as "clerk put", to its figures.
 Round = dict[str, dict[str, float]]

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shardkv.process.secret_file import SECRET
+from shardkv_ops.process.secret_file import SECRET
 
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 60.0  # Of each call that has none by default.

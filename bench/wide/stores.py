@@ -27,7 +27,13 @@ IDLE_CORES = 0.3
 IDLE_SAMPLE_SECONDS = 0.02
 DRAIN_SECONDS = 5.0
 # The servers do not import these packages, so a command's first run would have to compile them.
-COMMAND_PACKAGES = ("shardkv/cli", "shardkv/admin", "shardkv/backup", "shardkv/interchange", "shardkv/client")
+COMMAND_PACKAGES = (
+    "shardkv_ops/cli",
+    "shardkv_ops/admin",
+    "shardkv_addons/backup",
+    "shardkv_addons/load_dump",
+    "shardkv/client",
+)
 
 
 class Settings(NamedTuple):

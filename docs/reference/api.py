@@ -14,9 +14,9 @@ from types import ModuleType
 import shardkv
 from shardkv import otel, testing
 from shardkv.client.namespace import codecs
-from shardkv.local.cluster import Cluster
-from shardkv.local.processes import Process
 from shardkv.wire.util.error_kind import ErrorWithKind
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.processes import Process
 
 from .markdown import WIDTH, fenced, inline, link, prose, table
 
@@ -181,7 +181,10 @@ def members_of(cls: type) -> dict[str, Member]:
     found: dict[str, Member] = {}
     # A clerk's basic calls come first, although they are in one of its last bases.
     for base in sorted(cls.__mro__, key=lambda base: not base.__name__.endswith("SingleKeys")):
-        if base is cls or (base.__module__.startswith("shardkv.") and not issubclass(base, Exception)):
+        if base is cls or (
+            base.__module__.startswith(("shardkv.", "shardkv_ops.", "shardkv_addons."))
+            and not issubclass(base, Exception)
+        ):
             node, module = class_node(base)
             found |= {name: each for name, each in members_in(node.body, module).items() if name not in found}
     hidden = INTERNAL.get(cls.__name__.removeprefix("Async"), set())

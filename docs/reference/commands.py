@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import click
 
-from shardkv.cli.main import SHARED_OPTIONS
-from shardkv.cli.main import main as root_command
+from shardkv_ops.cli.main import SHARED_OPTIONS
+from shardkv_ops.cli.main import main as root_command
 
 from .error_kinds import ERROR_KINDS
 from .markdown import fenced, inline, link, paragraph, prose, table

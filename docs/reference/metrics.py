@@ -14,8 +14,8 @@ from typing import NamedTuple
 from prometheus_client import gc_collector, process_collector
 
 import shardkv
-from shardkv.observe.symptoms.replica_problems import ProblemKind
 from shardkv.wire.calls import BUCKETS
+from shardkv_ops.observe.symptoms.replica_problems import ProblemKind
 
 from .markdown import inline, paragraph, table
 

@@ -58,7 +58,7 @@ async def force_single_voter(
         if not own_address:
             raise ValueError("the log does not have this replica's address")
         # The lost replicas may have had leaders that this one never saw. Skip their terms, because an entry's
-        # index and term must identify the log that it belongs to (`shardkv/backup/history/archive.py`).
+        # index and term must identify the log that it belongs to (`shardkv_addons/backup/history/archive.py`).
         term = max(log.hard_state.term, log.end.term, applied.term) + SKIPPED_TERMS
         abandoned = {node: before.incarnations.get(node, 0) for node in before.members() if node != id}
         tail = [entry for entry in log.entries if entry.index > applied.index]

@@ -10,7 +10,7 @@ Each acknowledgement carries that to `on_reply`. The leader times the link separ
 - A quorum commits without it, and flow control limits what it is sent (`progress.py`). If the quorum needs it,
   admission control allows for its delay (`raft/monitoring/log_progress.py`).
 - The follower itself redirects reads to the leader (`Replica.is_slow_follower`, `Replica.is_behind`).
-- Operators learn of it from the statuses of all replicas (`shardkv/observe/symptoms/slow_parts.py`).
+- Operators learn of it from the statuses of all replicas (`shardkv_ops/observe/symptoms/slow_parts.py`).
 """
 
 from dataclasses import dataclass, field

@@ -20,7 +20,7 @@ from scripts.mutate.mutants import Mutation, find_mutations
 from scripts.unasync import MADE, as_blocking
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("wire/", "raft/", "shardctrler/", "client/", "shardkv/")
+PACKAGES = ("wire/", "raft/", "shardctrler/", "client/", "shardkv/", "shardkv_ops/", "shardkv_addons/")
 GENERATED = re.compile(r"_pb2(_grpc)?\.py$")
 # This selects the in-process tests of both tiers, without the further cases of costly ones.
 IN_PROCESS_SUITE = [
@@ -36,7 +36,7 @@ class Module:
 
     def __init__(self, root: Path, path: str) -> None:
         self.tree = ast.parse((root / path).read_bytes())
-        imported = Path(path if path.startswith("shardkv/") else f"shardkv/{path}")
+        imported = Path(path if path.startswith("shardkv") else f"shardkv/{path}")
         self.name = ".".join(imported.with_suffix("").parts).removesuffix(".__init__")
         self._filename = str(root / imported)
 

@@ -2,7 +2,7 @@
 
 Both are recorded in the list of revocations (`accounts.py`), and *before* the change. So the record is wherever
 the change is, also after a recovery or a restore. The leader renews a recorded secret until no process accepts
-it (`shardkv/process/cluster_wide/lingering_access.py`).
+it (`shardkv_ops/process/cluster_wide/lingering_access.py`).
 """
 
 import os

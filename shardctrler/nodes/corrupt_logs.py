@@ -1,6 +1,6 @@
 """Recognises a replica whose Raft log is corrupt, and finds such replicas in the planner's history. Pure.
 
-Such a replica gives its node a `LogCorruption` as it exits (`shardkv/process/exit_report.py`). Heartbeats and
+Such a replica gives its node a `LogCorruption` as it exits (`shardkv_ops/process/exit_report.py`). Heartbeats and
 the list of nodes pass that on, so no message needs a certain wording.
 
 An event of the history is replicated state, in which a new field would make older controllers diverge. So the

@@ -1,35 +1,4 @@
-"""A broker and a result backend for Celery, built on the clerk's public API. docs/celery.md is their manual.
-
-    broker_url = result_backend = "shardkv://host:7400"
-
-Begin with `channel.py`, which implements kombu's interface together with `transport.py`. `store.py` lists the
-keys that this package writes. A task passes these files in order:
-
-    publications.py     adds the task to its queue at most once, within the time of `retry_policy.py`
-    queues.py           claims it in a worker's background thread, within the limit of `prefetch.py`
-    inbox.py            passes it to the worker's event loop
-    dispatcher.py       holds it until the pool can start it at once
-    starts.py           makes the writes that must precede the start; `attempts.py` counts the attempts
-    start_records.py    keeps a record of a running task that has no job, so that it cannot vanish
-    backend.py          stores the result, for which the caller waits in `waiting.py`
-    settlements.py      finishes or retries the task's job, in the batches of `outbox.py`
-
-`worker.py` is the step that adds the dispatcher to a worker. The other features of Celery have a file each:
-
-    chords.py           the barrier of a chord
-    broadcasts.py       remote control, events and fanout exchanges
-    routes.py           exchanges and bindings
-    temporary_queues.py lets the bindings of unused temporary queues expire
-    replies.py          receives the results of the backend `rpc://`
-    revocations.py      revocations that outlast the workers
-    burials.py          fails the tasks that have no attempts left, or whose worker is gone
-    strategies.py       records the starts of tasks that have their own `Strategy`
-
-`outages.py` repeats calls while the cluster is down, and `options.py` has the settings. `internals.py` has all
-uses of Celery's and kombu's internals.
-
-It may import `shardkv/__init__.py` and `wire/`.
-"""
+"""The public names of the broker and the result backend for Celery, which are in `shardkv_addons/celery/`."""
 
 try:
     from celery.signals import worker_init, worker_ready
@@ -40,11 +9,11 @@ except ModuleNotFoundError as error:
     message = f"shardkv.celery needs the package {error.name}: {install_advice('celery')}"
     raise ModuleNotFoundError(message, name=error.name) from None
 
-from shardkv.celery.backend import Backend
 from shardkv.celery.errors import TaskBuried, TooLarge
-from shardkv.celery.masking import hide_namespaced_urls
-from shardkv.celery.transport import Transport
-from shardkv.celery.worker import check_step, prepare_worker
+from shardkv_addons.celery.backend import Backend
+from shardkv_addons.celery.masking import hide_namespaced_urls
+from shardkv_addons.celery.transport import Transport
+from shardkv_addons.celery.worker import check_step, prepare_worker
 
 __all__ = ["Backend", "TaskBuried", "TooLarge", "Transport"]
 

@@ -17,12 +17,12 @@ from bench.live import SHARDKV, LiveCluster, attempt
 from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.accounts import ACCOUNTS
-from shardkv.benchmark.workload import KINDS
 from shardkv.client import Login, PermissionDenied, ShardClerk, ShardKVError, Tls
-from shardkv.process.secret_file import read_secrets
 from shardkv.shardctrler import controller_pb2_grpc as ctl_grpc
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.wire.security.secrets import key_id
+from shardkv_addons.benchmark.workload import KINDS
+from shardkv_ops.process.secret_file import read_secrets
 from tests.helpers.live_files import contents
 from tests.helpers.refusals import assert_refused
 from tests.helpers.waiting import until

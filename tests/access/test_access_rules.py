@@ -15,9 +15,7 @@ from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION, AccountsFo
 from shardkv.access.audit import AuditLog
 from shardkv.access.authorizer import AccessControl
 from shardkv.access.unary import login_in
-from shardkv.admin.access.tokens import new_token
 from shardkv.client import Login
-from shardkv.process.serving.user_sources import _confirm_membership
 from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.relay.request import RelayedCall
 from shardkv.shardctrler import shardctrler_pb2 as ctl
@@ -35,6 +33,8 @@ from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchSegment, pack_poll
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier, key_id
+from shardkv_ops.admin.access.tokens import new_token
+from shardkv_ops.process.serving.user_sources import _confirm_membership
 from tests.server.sample_frames import frame
 from tests.wire.streams import SECRET as CLUSTER_SECRET
 from tests.wire.streams import TOKEN, Server, dialled, run_scenario

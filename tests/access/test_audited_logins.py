@@ -11,9 +11,6 @@ import uvloop
 
 from shardkv.access import request_logins
 from shardkv.access.authorizer import AccessControl
-from shardkv.admin.access.revocations import read_certificates
-from shardkv.process import certificates
-from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.wire.calls import Code
@@ -32,6 +29,9 @@ from shardkv.wire.security.auth import (
 from shardkv.wire.security.rejected_certificates import PresentedCertificate, first_certificate
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, Tls
+from shardkv_ops.admin.access.revocations import read_certificates
+from shardkv_ops.process import certificates
+from shardkv_ops.process.certificates import Authority
 from tests.access.audited_replica import HEALTH, MEMBER, USERS, WATCH, run_replica
 from tests.helpers.audit_search import lines_with_serial
 from tests.wire.acceptor_scene import RecordingAudit

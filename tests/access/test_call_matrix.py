@@ -10,12 +10,12 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv.client import Login
-from shardkv.process.secret_file import read_secrets
 from shardkv.wire import calls
 from shardkv.wire.calls import GRPC_PERMISSIONS, TABLE, NotInTable, Permission, ServerKind
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Credentials, Member, NodeLogin, Operator
 from shardkv.wire.security.secrets import Secrets
+from shardkv_ops.process.secret_file import read_secrets
 from tests.access.call_matrix import (
     ADMIN,
     ALLOWED,

@@ -8,7 +8,7 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv import Login, PermissionDenied, ShardClerk, Tls
-from shardkv.process.certificates import Authority
+from shardkv_ops.process.certificates import Authority
 from tests.wire.certificates import certify, flags
 
 pytestmark = pytest.mark.processes

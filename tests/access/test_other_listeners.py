@@ -20,10 +20,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.access.authorizer import AccessControl
 from shardkv.client import Login, ShardClerk, Tls
 from shardkv.client.core.clerk_core import ClerkCore
-from shardkv.process.options import ProcessOptions
-from shardkv.process.serving.listeners import Listeners
 from shardkv.shardctrler.access.accounts import Accounts
-from shardkv.web.server import check_origin
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import NO_SESSION, PUT, READ, WRITE, Limits
@@ -32,6 +29,9 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Member, NoAudit
 from shardkv.wire.security.other_machines import other_machine_denial
 from shardkv.wire.security.secrets import Secrets
+from shardkv_addons.web.server import check_origin
+from shardkv_ops.process.options import ProcessOptions
+from shardkv_ops.process.serving.listeners import Listeners
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.timeout(180)

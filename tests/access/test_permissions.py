@@ -25,7 +25,6 @@ from redis.lock import Lock
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.authorizer import AccessControl
-from shardkv.cli.main import main
 from shardkv.client import (
     AsyncShardClerk,
     BatchError,
@@ -43,11 +42,6 @@ from shardkv.client.errors import BadRequest, Claim
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
 from shardkv.gateway.service import KVService
-from shardkv.http.proxy import HttpProxy
-from shardkv.resp import dispatch
-from shardkv.resp.clerk import ProxyClerk
-from shardkv.resp.commands import scripts
-from shardkv.resp.replies import CommandError
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.state import commands
 from shardkv.wire.calls import GRPC_PERMISSIONS, ok_reply
@@ -57,6 +51,12 @@ from shardkv.wire.kv.snapshots import Action, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier
+from shardkv_addons.http.proxy import HttpProxy
+from shardkv_addons.resp import dispatch
+from shardkv_addons.resp.clerk import ProxyClerk
+from shardkv_addons.resp.commands import scripts
+from shardkv_addons.resp.replies import CommandError
+from shardkv_ops.cli.main import main
 from tests.cli.commands import COMMANDS, forget
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.doubles import replica_double
@@ -481,7 +481,7 @@ async def open_http_proxy(site, user, codec):
     def dialer(login, **_):
         return AuthorizingDialer(site, login.name if login else "stranger")
 
-    with patch("shardkv.proxy.server.TcpDialer", dialer):
+    with patch("shardkv_addons.proxy.server.TcpDialer", dialer):
         proxy = HttpProxy(["c:1"], 5)
         await proxy.open("127.0.0.1", 0)
         try:

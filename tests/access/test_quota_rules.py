@@ -12,8 +12,6 @@ from hypothesis import strategies as st
 
 from shardkv.access.quotas import QuotaEnforcer
 from shardkv.access.throttling import MAX_ENTRIES, MEMORY_SECONDS, RecentThrottling
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.throttling import describe_throttling, throttled_users
 from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts
@@ -25,6 +23,8 @@ from shardkv.wire.rpc.fairness import FairLock, FairSlots
 from shardkv.wire.security.auth import NoAudit
 from shardkv.wire.status import ReplicaStatus, Throttling
 from shardkv.wire.util.limits import TokenBucket
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.throttling import describe_throttling, throttled_users
 from tests.helpers.cases import examples
 
 

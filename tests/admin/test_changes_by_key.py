@@ -7,11 +7,11 @@ from unittest import mock
 import pytest
 
 from shardkv import AsyncShardAdmin, MapChangeRefused, MapChangeUnfinished
-from shardkv.admin.shard_map import arranger
-from shardkv.admin.shard_map.arranger import Arranger
-from shardkv.admin.shard_map.layouts import Piece
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Shard
+from shardkv_ops.admin.shard_map import arranger
+from shardkv_ops.admin.shard_map.arranger import Arranger
+from shardkv_ops.admin.shard_map.layouts import Piece
 from tests.sim.environment.network import SimDialer
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from shardkv.admin.members.founding import FoundingRequest, FoundingRun
-from shardkv.node.founding import NodeUnreachable
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv_ops.admin.members.founding import FoundingRequest, FoundingRun
+from shardkv_ops.node.founding import NodeUnreachable
 from tests.doubles import admin_session
 from tests.sim import loop
 
@@ -39,6 +39,6 @@ def test_only_a_run_that_has_begun_a_founding_makes_a_token_and_recognizes_it(
     async def found():
         return await FoundingRun(admin_session(), timeout=10).found(request, Random(1), waits.append)
 
-    monkeypatch.setattr("shardkv.admin.members.founding.found_cluster", attempt)
+    monkeypatch.setattr("shardkv_ops.admin.members.founding.found_cluster", attempt)
     assert loop.run(found(), 100) == (founding, is_own)
     assert request.make_verifier.call_count == (1 if has_begun else 0)

@@ -5,12 +5,12 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from shardkv.admin.data.undecided import query_undecided
-from shardkv.admin.errors import UNREACHABLE, Failed
-from shardkv.admin.members import leader_transfer, membership
-from shardkv.observe.collecting.backup_times import forget_archiver
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.wire.calls import ok_reply
+from shardkv_ops.admin.data.undecided import query_undecided
+from shardkv_ops.admin.errors import UNREACHABLE, Failed
+from shardkv_ops.admin.members import leader_transfer, membership
+from shardkv_ops.observe.collecting.backup_times import forget_archiver
 from tests.doubles.dialling import Scripted
 from tests.sim.loop import run
 

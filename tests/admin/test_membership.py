@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardkv.admin.errors import Failed
-from shardkv.admin.members.membership import Members, with_added, with_promoted, with_removed, with_replaced
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.admin.members.membership import Members, with_added, with_promoted, with_removed, with_replaced
 
 CURRENT = Members({"1": "a:1", "2": "b:1"}, {"3": "c:1"})
 

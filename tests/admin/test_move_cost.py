@@ -8,13 +8,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.shard_map import move_cost
-from shardkv.admin.shard_map.map_wait import MapWait
-from shardkv.admin.shard_map.superseded import SupersededMoves
-from shardkv.cli.shard_map import change_map
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.migrations import MoveProgress
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
+from shardkv_ops.admin.shard_map import move_cost
+from shardkv_ops.admin.shard_map.map_wait import MapWait
+from shardkv_ops.admin.shard_map.superseded import SupersededMoves
+from shardkv_ops.cli.shard_map import change_map
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.migrations import MoveProgress
 from tests.sim.loop import world_time
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world

@@ -120,7 +120,7 @@ async def test_a_dead_group_fails_the_waits_that_concern_it(world):
         assert "`shardkv admin status` shows which" in done.stderr
 
 
-@mock.patch("shardkv.cli.shared.progress.CHANGED_SECONDS", 0)  # This interval is on the real clock.
+@mock.patch("shardkv_ops.cli.shared.progress.CHANGED_SECONDS", 0)  # This interval is on the real clock.
 @in_world(groups=(1, 2, 3), shards=3, replicas=3, controllers=1)
 async def test_a_wait_includes_a_running_move_whose_percentage_survives_a_new_leader(world):
     console, large, empty = Console(world), await shard_of(world, 1), await shard_of(world, 3)

@@ -8,10 +8,10 @@ from unittest import mock
 import click
 import pytest
 
-from shardkv.admin.session import Session
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.recovery import loss
+from shardkv_ops.admin.session import Session
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
@@ -64,7 +64,7 @@ async def test_a_mistake_is_no_repetition(world):
     assert "already" not in (await admin(world, "leave 33", "UnknownGroup"))["error"]["message"]
 
 
-@mock.patch("shardkv.admin.shard_map.repetition.HISTORY_PAGE", 2)
+@mock.patch("shardkv_ops.admin.shard_map.repetition.HISTORY_PAGE", 2)
 @small_world
 async def test_later_changes_do_not_hide_a_split_or_a_merge(world):
     for script in ["split 1 7", "split 1 5", "split 1 3"], ["merge 5 4", "merge 6 5", "merge 1 6"]:
@@ -148,7 +148,7 @@ async def test_if_new_warns_of_the_arguments_that_it_ignores(world):
 @small_world
 async def test_a_token_that_cannot_be_printed_is_reported_as_replaced(world):
     await admin(world, "user add app --role admin")
-    with mock.patch("shardkv.cli.access.users.print_result", side_effect=OSError(errno.ENOSPC, "full")):
+    with mock.patch("shardkv_ops.cli.access.users.print_result", side_effect=OSError(errno.ENOSPC, "full")):
         done = await Console(world).type("admin", "user", "token", "app")
     assert done.exit_code == 1 and "no older one works" in done.stderr
 

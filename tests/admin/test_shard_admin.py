@@ -22,10 +22,10 @@ from shardkv import (
     ShardAdmin,
     Unavailable,
 )
-from shardkv.admin.api.calls import with_argument_names
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc import attempts
+from shardkv_ops.admin.api.calls import with_argument_names
 
 pytestmark = pytest.mark.processes
 
@@ -223,7 +223,7 @@ def test_a_clerk_loads_no_admin_and_an_admin_needs_no_extra(cluster):
 import sys
 sys.modules |= dict.fromkeys("click rich grpc rocksdict google_crc32c prometheus_client cryptography".split())
 from shardkv import ShardClerk
-assert not [name for name in sys.modules if name.startswith(("shardkv.admin", "shardkv.observe"))]
+assert not [name for name in sys.modules if name.startswith(("shardkv_ops.admin", "shardkv_ops.observe"))]
 from shardkv import ShardAdmin
 admin = ShardAdmin(sys.argv[1])
 assert admin.status().shards and admin.leave(2, dry_run=True).moves and admin.rebalance(wait=True)

@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.shard_map import spread
-from shardkv.admin.shard_map.spread import midpoint
 from shardkv.client import Unavailable
+from shardkv_ops.admin.shard_map import spread
+from shardkv_ops.admin.shard_map.spread import midpoint
 from tests.helpers.refusals import assert_refused
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world

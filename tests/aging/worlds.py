@@ -6,10 +6,10 @@ from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 
-from shardkv.admin.backups.archiving import ArchiveRunner
-from shardkv.backup.archiving.archiver import Archiver
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup.admin.archiving import ArchiveRunner
+from shardkv_addons.backup.archiving.archiver import Archiver
 from tests.aging.bounds import LOG_AGING
 from tests.backup.in_memory import InMemory
 from tests.neighbours.ways import Grpc, Http, Redis

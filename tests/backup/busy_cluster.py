@@ -10,9 +10,9 @@ from random import Random
 from tempfile import TemporaryDirectory
 from unittest import mock
 
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.retention import catalog
 from shardkv.shardctrler.client import AdminRefused, ControllerClient
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.retention import catalog
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.doubles import inline

@@ -9,12 +9,12 @@ import shlex
 from contextlib import suppress
 from unittest import mock
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.entry_times import TOLERANCE_MS
-from shardkv.backup.manifest import BackupError
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.state.ownership import DATA, Cursor
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS
+from shardkv_addons.backup.manifest import BackupError
 from tests.backup.in_memory import InMemory
 from tests.doubles import inline
 from tests.sim import loop
@@ -162,7 +162,7 @@ def simulate(words, check, seed=0):
     with (
         loop.logging_disabled(),
         mock.patch.object(asyncio, "to_thread", inline),
-        mock.patch("shardkv.cli.backups.backup.open_given_store", return_value=store),
-        mock.patch("shardkv.cli.backups.restore.open_given_store", return_value=store),
+        mock.patch("shardkv_addons.backup.cli.backup.open_given_store", return_value=store),
+        mock.patch("shardkv_addons.backup.cli.restore.open_given_store", return_value=store),
     ):
         loop.run(main(), limit=2000)

@@ -3,8 +3,8 @@
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
-from shardkv.backup.manifest import Missing
-from shardkv.backup.stores.store import ObjectInfo, Store
+from shardkv_addons.backup.manifest import Missing
+from shardkv_addons.backup.stores.store import ObjectInfo, Store
 
 
 class InMemory(Store):

@@ -9,10 +9,6 @@ from random import Random
 from types import SimpleNamespace
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.admin.backups.archiving import ArchiveRunner
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.history.archive import ArchivedGroup
-from shardkv.backup.manifest import BackupError
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.codec import config_to_pb
@@ -20,6 +16,10 @@ from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup.admin.archiving import ArchiveRunner
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.history.archive import ArchivedGroup
+from shardkv_addons.backup.manifest import BackupError
 from tests.backup.archived_logs import CLUSTER, START
 from tests.backup.in_memory import InMemory
 

@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
 from bench.live import free_port_base
-from shardkv.backup.stores.store import chunk_name
+from shardkv_addons.backup.stores.store import chunk_name
 
 NAMES = [chunk_name(f"{n:02x}" * 32) for n in range(3)]
 

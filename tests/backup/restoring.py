@@ -5,13 +5,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
-from shardkv.backup.manifest import GroupBackup, Manifest, manifest_name
-from shardkv.backup.restoring.restore import HeldRange, Restore
-from shardkv.backup.stores.store import chunk_name
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import layout
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.interface import Dialer
+from shardkv_addons.backup.manifest import GroupBackup, Manifest, manifest_name
+from shardkv_addons.backup.restoring.restore import HeldRange, Restore
+from shardkv_addons.backup.stores.store import chunk_name
 from tests.sim.world import World
 
 Pairs = list[tuple[bytes, bytes]]

@@ -2,9 +2,9 @@
 
 import pytest
 
-from shardkv.backup.stores import object_store
-from shardkv.backup.stores.open import open_store
-from shardkv.backup.stores.store import Store
+from shardkv_addons.backup.stores import object_store
+from shardkv_addons.backup.stores.open import open_store
+from shardkv_addons.backup.stores.store import Store
 
 
 @pytest.fixture(autouse=True)

@@ -4,11 +4,11 @@ import asyncio
 from dataclasses import replace
 from itertools import count
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.schedule import Schedule
-from shardkv.backup.manifest import manifest_name
-from shardkv.backup.retention import catalog, gc_lock
 from shardkv.shardctrler.shardctrler_pb2 import Claim
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation.schedule import Schedule
+from shardkv_addons.backup.manifest import manifest_name
+from shardkv_addons.backup.retention import catalog, gc_lock
 from tests.backup.archived_logs import HOUR, Cluster, made, single_group_log
 from tests.backup.in_memory import InMemory
 

@@ -7,17 +7,17 @@ from unittest import mock
 import pytest
 
 from bench.live import LiveCluster, attempt
-from shardkv.admin.access import revocations
-from shardkv.admin.errors import Failed
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.history.account_records import AccountRecorder, list_records, read_record
-from shardkv.backup.manifest import BackupError, Damaged
-from shardkv.backup.stores.clusters import claimed_groups
-from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import AccessDenied, AdminRefused
 from shardkv.shardctrler.rejections import AdminRejection
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.history.account_records import AccountRecorder, list_records, read_record
+from shardkv_addons.backup.manifest import BackupError, Damaged
+from shardkv_addons.backup.stores.clusters import claimed_groups
+from shardkv_addons.backup.stores.encryption import BackupKey, EncryptedStore
+from shardkv_ops.admin.access import revocations
+from shardkv_ops.admin.errors import Failed
 from tests.backup.archived_logs import START, Cluster, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.shardctrler.sample_messages import request

@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archiving.archiver import MEMBER_WAIT_SECONDS, Archiver
-from shardkv.backup.source import Compacted, MaybeCompacted, read_log
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.wire.status import BackupStatus
+from shardkv_addons.backup.archiving.archiver import MEMBER_WAIT_SECONDS, Archiver
+from shardkv_addons.backup.source import Compacted, MaybeCompacted, read_log
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim.loop import world_time

@@ -8,13 +8,13 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.archive import ArchivedGroup, Watermark, read_watermark
-from shardkv.backup.manifest import Damaged
-from shardkv.backup.source import Compacted, read_log
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.features import Feature
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.history.archive import ArchivedGroup, Watermark, read_watermark
+from shardkv_addons.backup.manifest import Damaged
+from shardkv_addons.backup.source import Compacted, read_log
 from tests.backup.archived_logs import HOUR, START, list_segments, restored
 from tests.backup.in_memory import InMemory
 from tests.doubles.dialling import Scripted

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.manifest import manifest_name
-from shardkv.backup.retention import catalog
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.manifest import manifest_name
+from shardkv_addons.backup.retention import catalog
 from tests.backup.archived_logs import HOUR, Cluster, Log, made, puts, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.sim.environment.virtual_time import in_virtual_time

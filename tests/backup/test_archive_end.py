@@ -14,19 +14,19 @@ from unittest import mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archiving.watermarks import EMPTY
-from shardkv.backup.history.archive import Watermark, watermark_name
-from shardkv.backup.history.entry_times import TOLERANCE_MS
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring import restore
-from shardkv.backup.restoring.cut_window import IncompleteCut
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
 from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler.shard_map import Change, Group, Move
 from shardkv.state import commands, layout
 from shardkv.wire.kv.transactions import ResolveAction
 from shardkv.wire.util.text import format_time
+from shardkv_addons.backup.archiving.watermarks import EMPTY
+from shardkv_addons.backup.history.archive import Watermark, watermark_name
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring import restore
+from shardkv_addons.backup.restoring.cut_window import IncompleteCut
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.restoring.restore_point import LATEST, choose_restore_point
 from tests.backup.archived_logs import CLUSTER, ONE, TWO, Log, restored
 from tests.backup.in_memory import InMemory
 from tests.backup.two_phase_logs import LATER, Groups
@@ -386,7 +386,7 @@ def test_the_listed_end_is_restored_and_the_time_used_is_printed(groups, monkeyp
     commit_without_the_vote_of_group_1(groups)
     monkeypatch.setattr(asyncio, "to_thread", inline)
     for module in ("backup", "restore"):
-        monkeypatch.setattr(f"shardkv.cli.backups.{module}.open_given_store", lambda *_: groups.store)
+        monkeypatch.setattr(f"shardkv_addons.backup.cli.{module}.open_given_store", lambda *_: groups.store)
     used = format_time(LATER + END - 21)
 
     @in_world(groups=(1,), shards=1, replicas=1, controllers=1)

@@ -9,8 +9,9 @@ from obstore.exceptions import GenericError
 from obstore.store import MemoryStore
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archiving.archiver import Archiver, Break
-from shardkv.backup.history.archive import (
+from shardkv.wire.calls import ok_reply
+from shardkv_addons.backup.archiving.archiver import Archiver, Break
+from shardkv_addons.backup.history.archive import (
     LOOKBACK_FACTOR,
     ArchivedGroup,
     Segment,
@@ -21,19 +22,18 @@ from shardkv.backup.history.archive import (
     segments_of,
     watermark_name,
 )
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import Damaged, GroupBackup, Manifest, manifest_name
-from shardkv.backup.restoring.incident_advice import how_to_restore_later_writes, past_incident_warnings
-from shardkv.backup.restoring.incident_times import Timeline
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
-from shardkv.backup.retention import catalog
-from shardkv.backup.stores import object_store
-from shardkv.backup.stores.encryption import BackupKey, EncryptedStore, WrongKey, check_store_key
-from shardkv.backup.stores.object_store import ObjectStore
-from shardkv.backup.stores.open import open_store
-from shardkv.backup.stores.store import DirectoryStore
-from shardkv.wire.calls import ok_reply
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import Damaged, GroupBackup, Manifest, manifest_name
+from shardkv_addons.backup.restoring.incident_advice import how_to_restore_later_writes, past_incident_warnings
+from shardkv_addons.backup.restoring.incident_times import Timeline
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.restoring.restore_point import LATEST, choose_restore_point
+from shardkv_addons.backup.retention import catalog
+from shardkv_addons.backup.stores import object_store
+from shardkv_addons.backup.stores.encryption import BackupKey, EncryptedStore, WrongKey, check_store_key
+from shardkv_addons.backup.stores.object_store import ObjectStore
+from shardkv_addons.backup.stores.open import open_store
+from shardkv_addons.backup.stores.store import DirectoryStore
 from tests.backup.archived_logs import CLUSTER, HOUR, START, Cluster, Log, logs_at, made, puts, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server

@@ -15,19 +15,19 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.backups.archiving import ArchiveRunner
-from shardkv.backup.archiving.archiver import Archiver, Break
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.archive import Watermark, read_all_ends, watermark_name
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import BackupError, Manifest, manifest_name
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
-from shardkv.backup.retention import catalog
-from shardkv.cli.backups.backup import _print_listing, _read_listing
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.text import format_time
+from shardkv_addons.backup.admin.archiving import ArchiveRunner
+from shardkv_addons.backup.archiving.archiver import Archiver, Break
+from shardkv_addons.backup.cli.backup import _print_listing, _read_listing
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.history.archive import Watermark, read_all_ends, watermark_name
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import BackupError, Manifest, manifest_name
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.restoring.restore_point import LATEST, choose_restore_point
+from shardkv_addons.backup.retention import catalog
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim.backups.archiver import ArchiverDialer, SlowMigrations

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin.backups.archive_job import backups_to_spare
-from shardkv.cli.backups import archive
-from shardkv.cli.main import main
-from shardkv.cli.shared.common import Seconds
+from shardkv_addons.backup.admin.archive_job import backups_to_spare
+from shardkv_addons.backup.cli import archive
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared.common import Seconds
 from tests.backup.scheduled_cluster import World
 
 

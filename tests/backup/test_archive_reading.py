@@ -7,12 +7,12 @@ from itertools import count
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history.archive import READ_AHEAD_OBJECTS, Segment, watermark_name
-from shardkv.backup.history.entry_times import JITTER_MS, TOLERANCE_MS
-from shardkv.backup.history.log_reader import read_history
-from shardkv.backup.history.log_samples import CONTEXT_SAMPLES, LogSamples, Sample
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import BackupError
+from shardkv_addons.backup.history.archive import READ_AHEAD_OBJECTS, Segment, watermark_name
+from shardkv_addons.backup.history.entry_times import JITTER_MS, TOLERANCE_MS
+from shardkv_addons.backup.history.log_reader import read_history
+from shardkv_addons.backup.history.log_samples import CONTEXT_SAMPLES, LogSamples, Sample
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import BackupError
 from tests.backup.archived_logs import (
     CLUSTER,
     HOUR,

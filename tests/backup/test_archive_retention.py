@@ -7,16 +7,16 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.archiving.leases import RENEW_SECONDS
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.restoring import cluster_writer
-from shardkv.observe.diagnosing.migrations import stuck_migrations
 from shardkv.raft.catch_up import backlog, retention
 from shardkv.raft.protocol.space import Space
 from shardkv.server.log_readers import renew_lease
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.archiving.leases import RENEW_SECONDS
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.restoring import cluster_writer
+from shardkv_ops.observe.diagnosing.migrations import stuck_migrations
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import restore

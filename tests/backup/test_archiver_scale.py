@@ -7,12 +7,12 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archiving.archiver import MAX_TRANSFERS
-from shardkv.backup.history.account_records import AccountRecorder
-from shardkv.backup.history.archive import READ_AHEAD_OBJECTS
-from shardkv.backup.manifest import BackupError
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv_addons.backup.archiving.archiver import MAX_TRANSFERS
+from shardkv_addons.backup.history.account_records import AccountRecorder
+from shardkv_addons.backup.history.archive import READ_AHEAD_OBJECTS
+from shardkv_addons.backup.manifest import BackupError
 from tests.backup.large_cluster import INTERVAL, STORE_SECONDS, LargeCluster, now
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.admin.backups.archive_job import ArchiveJob, BackupPlan
-from shardkv.admin.backups.archiving import ARCHIVE_BACKOFF_SECONDS, keep_trying
-from shardkv.backup.archiving.leases import RENEW_SECONDS
-from shardkv.backup.manifest import BackupError, Damaged
-from shardkv.backup.stores.encryption import KEY_ID_FILE
 from shardkv.wire.status import LEASE_SECONDS
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup.admin.archive_job import ArchiveJob, BackupPlan
+from shardkv_addons.backup.admin.archiving import ARCHIVE_BACKOFF_SECONDS, keep_trying
+from shardkv_addons.backup.archiving.leases import RENEW_SECONDS
+from shardkv_addons.backup.manifest import BackupError, Damaged
+from shardkv_addons.backup.stores.encryption import KEY_ID_FILE
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim.world import in_world

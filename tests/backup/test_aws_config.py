@@ -13,9 +13,9 @@ from urllib.parse import parse_qs, urlsplit
 import obstore
 import pytest
 
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.stores.aws_config import ROLE_VARIABLES, find_credentials
-from shardkv.backup.stores.object_store import ObjectStore, open_object_store
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.stores.aws_config import ROLE_VARIABLES, find_credentials
+from shardkv_addons.backup.stores.object_store import ObjectStore, open_object_store
 from tests.backup.object_servers import NAMES, serving
 
 CONFIG = """

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.observe.collecting.backup_times import FILE, BackupTimes
 from shardkv.wire.status import ReplicaStatus
+from shardkv_ops.observe.collecting.backup_times import FILE, BackupTimes
 
 
 def test_a_controller_keeps_the_newest_times_over_a_restart(tmp_path: Path) -> None:

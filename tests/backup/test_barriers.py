@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.creation.create import Backup
 from shardkv.state import commands
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.snapshots import Action, SnapshotRequest
+from shardkv_addons.backup.creation.create import Backup
 from tests.backup.archived_logs import Log, made, restored
 from tests.backup.in_memory import InMemory
 from tests.server.snapshots.barriers import KEYS, before_release, fill

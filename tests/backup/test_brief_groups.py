@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation.create import Backup
 from tests.backup.archived_logs import restored
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory

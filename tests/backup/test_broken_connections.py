@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.source import CallLost, call_replica
 from shardkv.wire.calls import ConnectionBroken, Unreachable, ok_reply
 from shardkv.wire.rpc.interface import Dialer
+from shardkv_addons.backup.source import CallLost, call_replica
 
 BROKEN, REPLY = ConnectionBroken("the connection broke"), ok_reply(b"entries")
 

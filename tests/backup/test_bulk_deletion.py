@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.retention import catalog
-from shardkv.backup.stores import store as stores
-from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.retention import catalog
+from shardkv_addons.backup.stores import store as stores
+from shardkv_addons.backup.stores.encryption import BackupKey, EncryptedStore
 from tests.backup.object_servers import Bucket, serving
 from tests.backup.s3_stores import (
     patient,  # noqa: F401

@@ -5,9 +5,9 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes, Reading
-from shardkv.backup.history.log_samples import LogSamples, Sample
 from shardkv.raft.protocol.clock import ReplicatedClock
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS, EntryTimes, Reading
+from shardkv_addons.backup.history.log_samples import LogSamples, Sample
 from tests.backup.archived_logs import time_of
 
 START = 1_700_000_000_000

@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
 from shardkv.state.locks import token_ceiling
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation.create import Backup
 from tests.backup.archived_logs import restored
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
@@ -98,7 +98,7 @@ def test_the_floor_of_restored_versions_follows_no_single_clock(error_ms, is_at_
         await new.wait_for_levels()
         with (
             wrong_callers_clock(0 if is_at_server else error_ms),
-            mock.patch("shardkv.cli.backups.restore.open_given_store", return_value=store),
+            mock.patch("shardkv_addons.backup.cli.restore.open_given_store", return_value=store),
         ):
             done = await Console(new).type("restore", "URL")
         assert done.exit_code == 0, done.output

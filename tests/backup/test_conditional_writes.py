@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.retention.reserve import RESERVE_BYTES, write_reserve
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.retention.reserve import RESERVE_BYTES, write_reserve
 from tests.backup.object_servers import NAMES, Bucket, serving
 from tests.backup.s3_stores import patient, store_at  # noqa: F401
 

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.archive import ArchivedGroup, Segment, watermark_name
-from shardkv.backup.manifest import BackupError, Manifest
-from shardkv.backup.retention import catalog
-from shardkv.backup.retention.corrupt_backups import CorruptBackups
-from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
-from shardkv.backup.stores.store import DirectoryStore, Store, chunk_name
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.history.archive import ArchivedGroup, Segment, watermark_name
+from shardkv_addons.backup.manifest import BackupError, Manifest
+from shardkv_addons.backup.retention import catalog
+from shardkv_addons.backup.retention.corrupt_backups import CorruptBackups
+from shardkv_addons.backup.stores.encryption import BackupKey, EncryptedStore
+from shardkv_addons.backup.stores.store import DirectoryStore, Store, chunk_name
 from tests.backup.archived_logs import list_segments
 from tests.helpers.cases import cases
 from tests.helpers.power import Killed, Power

@@ -8,17 +8,17 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.__main__ import trim_environment
-from shardkv.backup.release_0_1 import newest_replicas
-from shardkv.backup.stores.encryption import make_key_file, read_key_file
-from shardkv.backup.stores.object_store import find_credentials
-from shardkv.backup.stores.open import open_store
-from shardkv.cli.main import main
-from shardkv.cli.shared.options import find_controllers, read_token
 from shardkv.client._sync import driver
 from shardkv.client.endpoint import from_environment, from_url
-from shardkv.local.cluster import Cluster
-from shardkv.process.secret_file import read_secrets, write_secrets
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
+from shardkv_addons.backup.release_0_1 import newest_replicas
+from shardkv_addons.backup.stores.encryption import make_key_file, read_key_file
+from shardkv_addons.backup.stores.object_store import find_credentials
+from shardkv_addons.backup.stores.open import open_store
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared.options import find_controllers, read_token
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.process.secret_file import read_secrets, write_secrets
 from tests.check.sources import ROOT
 from tests.cli.commands import COMMANDS, forget
 from tests.client.one_group import OneGroup

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.source import LEADER_WAIT_SECONDS, MAX_INDEX, RETRY_SECONDS, SourceLost, read_log
 from shardkv.wire.calls import Code, Unreachable
+from shardkv_addons.backup.source import LEADER_WAIT_SECONDS, MAX_INDEX, RETRY_SECONDS, SourceLost, read_log
 from tests.doubles import dialer_double
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time

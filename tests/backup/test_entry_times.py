@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes
 from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS, EntryTimes
 from tests.backup.archived_logs import time_of
 from tests.helpers.cases import examples
 

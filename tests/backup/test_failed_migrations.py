@@ -6,13 +6,13 @@ import re
 
 import pytest
 
-from shardkv.admin.backups.archiving import BACKUP_BACKOFF_SECONDS, keep_trying
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.creation.schedule import Schedule
-from shardkv.backup.history.entry_times import TOLERANCE_MS
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.retention import catalog
 from shardkv.wire.util.text import format_time
+from shardkv_addons.backup.admin.archiving import BACKUP_BACKOFF_SECONDS, keep_trying
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.creation.schedule import Schedule
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.retention import catalog
 from tests.backup.failed_migrations import KEYS, simulate
 from tests.sim.backups.writers import true_ms
 from tests.sim.faults.disasters import Survivor

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.restoring.cluster_writer import locked_cluster
+from shardkv_addons.backup.restoring.cluster_writer import locked_cluster
 from tests.helpers.cases import cases
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console

@@ -5,9 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.history.archive import WATERMARK_FORMAT, WATERMARK_FORMAT_WITH_ZSTD
-from shardkv.backup.manifest import (
+from shardkv.state import commands
+from shardkv.state.digests import DigestFormat
+from shardkv.wire.kv.features import Feature
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.history.archive import WATERMARK_FORMAT, WATERMARK_FORMAT_WITH_ZSTD
+from shardkv_addons.backup.manifest import (
     FORMAT_WITH_PREDECESSORS,
     FORMAT_WITH_VERSIONS,
     FORMAT_WITH_ZSTD,
@@ -15,10 +18,7 @@ from shardkv.backup.manifest import (
     GroupBackup,
     Manifest,
 )
-from shardkv.backup.stores.store import ZSTD_START
-from shardkv.state import commands
-from shardkv.state.digests import DigestFormat
-from shardkv.wire.kv.features import Feature
+from shardkv_addons.backup.stores.store import ZSTD_START
 from tests.backup.busy_cluster import Run, simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.server.feature_levels import supporting

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.stores import store
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.stores import store
 from tests.backup.object_servers import NAMES, serving
 from tests.backup.s3_stores import patient, store_at  # noqa: F401
 

@@ -9,16 +9,16 @@ from datetime import datetime
 import pytest
 from click.testing import CliRunner
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.history.archive import list_series, log_before_gap, save_gap_watermark
-from shardkv.backup.history.entry_times import TOLERANCE_MS
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import BackupError, manifest_name
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.retention import catalog
-from shardkv.backup.stores.store import DirectoryStore, is_backup_object
-from shardkv.cli.backups.backup import _read_listing, list_backups
 from shardkv.wire.util.text import MAX_TIME_MS, format_time
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.cli.backup import _read_listing, list_backups
+from shardkv_addons.backup.history.archive import list_series, log_before_gap, save_gap_watermark
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import BackupError, manifest_name
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.retention import catalog
+from shardkv_addons.backup.stores.store import DirectoryStore, is_backup_object
 from tests.backup.archived_logs import (
     CLUSTER,
     HOUR,
@@ -226,7 +226,7 @@ def test_the_time_of_a_failure_may_follow_a_gap_only_by_the_tolerance_of_clocks(
 @pytest.mark.parametrize("later_writes", [0, 2])
 def test_backup_list_names_a_gap_until_the_next_backup(monkeypatch, later_writes):
     site = Site()
-    monkeypatch.setattr("shardkv.cli.backups.backup.open_given_store", lambda *_: site.store)
+    monkeypatch.setattr("shardkv_addons.backup.cli.backup.open_given_store", lambda *_: site.store)
 
     def listed():
         """Returns the lines about gaps, and each backup's gaps from the JSON output."""

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.retention import catalog, gc_lock
-from shardkv.backup.retention.removal_notices import PADDING, AnnouncedRemovals
-from shardkv.backup.stores.open import open_store
-from shardkv.backup.stores.store import ObjectInfo, Store, chunk_name, log_entries
 from shardkv.shardctrler.shardctrler_pb2 import ExportedState
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.retention import catalog, gc_lock
+from shardkv_addons.backup.retention.removal_notices import PADDING, AnnouncedRemovals
+from shardkv_addons.backup.stores.open import open_store
+from shardkv_addons.backup.stores.store import ObjectInfo, Store, chunk_name, log_entries
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server

@@ -6,17 +6,17 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.creation.ownership_replay import OwnershipReplay, step_without_data
-from shardkv.backup.history.archive import ArchivedGroup
-from shardkv.backup.history.consistent_cut import consistent_cut, events_in
-from shardkv.backup.history.last_holders import HOLDER_RANKS, GroupShards, held_ranges, unproven_range
-from shardkv.backup.manifest import BackupError
 from shardkv.shardctrler.shard_map import Change, KeyRange, Move, Split
 from shardkv.state import commands, layout
 from shardkv.state.ownership import Ownership, ShardDescriptor, State
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.snapshots import ID_BYTES, Action, SnapshotRequest
+from shardkv_addons.backup.creation.ownership_replay import OwnershipReplay, step_without_data
+from shardkv_addons.backup.history.archive import ArchivedGroup
+from shardkv_addons.backup.history.consistent_cut import consistent_cut, events_in
+from shardkv_addons.backup.history.last_holders import HOLDER_RANKS, GroupShards, held_ranges, unproven_range
+from shardkv_addons.backup.manifest import BackupError
 from tests.backup.archived_logs import ONE, TWO, Log
 
 MOVED = Change(2, moves=(Move(1, b"", b"m", ONE, TWO),))

@@ -6,16 +6,16 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.creation import schedule
-from shardkv.backup.history.archive import ArchivedGroup, Watermark, watermark_name
-from shardkv.backup.history.incidents import find_incidents
-from shardkv.backup.manifest import BackupError, GroupBackup, Manifest
-from shardkv.backup.retention import catalog, gc_lock, incident_holds
-from shardkv.backup.retention.removal_notices import NOTICE_PREFIX
-from shardkv.backup.retention.reserve import RESERVE_BYTES, write_reserve
-from shardkv.backup.stores.store import StoreFull, chunk_name
 from shardkv.raft.protocol.membership import SKIPPED_TERMS
 from shardkv.shardctrler.shardctrler_pb2 import Claim
+from shardkv_addons.backup.creation import schedule
+from shardkv_addons.backup.history.archive import ArchivedGroup, Watermark, watermark_name
+from shardkv_addons.backup.history.incidents import find_incidents
+from shardkv_addons.backup.manifest import BackupError, GroupBackup, Manifest
+from shardkv_addons.backup.retention import catalog, gc_lock, incident_holds
+from shardkv_addons.backup.retention.removal_notices import NOTICE_PREFIX
+from shardkv_addons.backup.retention.reserve import RESERVE_BYTES, write_reserve
+from shardkv_addons.backup.stores.store import StoreFull, chunk_name
 from tests.backup.archived_logs import puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.backup.scheduled_cluster import DAY, World

@@ -7,10 +7,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.errors import Failed
-from shardkv.backup.stores.store import chunk_name
-from shardkv.cli.backups import archive_service
-from shardkv.node import systemd
+from shardkv_addons.backup.cli import archive_service
+from shardkv_addons.backup.stores.store import chunk_name
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.node import systemd
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from bench.live import LiveCluster, attempt
-from shardkv.backup.manifest import BackupError, Damaged
-from shardkv.backup.stores.encryption import (
+from shardkv_addons.backup.manifest import BackupError, Damaged
+from shardkv_addons.backup.stores.encryption import (
     KEY_ID_FILE,
     BackupKey,
     EncryptedStore,

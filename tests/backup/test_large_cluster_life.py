@@ -13,13 +13,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.restoring import cluster_writer
-from shardkv.cli.backups.backup_options import open_given_store
 from shardkv.client import Change, Reset, Synced
 from shardkv.server.reports import load_reports
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import format_time
+from shardkv_addons.backup.cli.backup_options import open_given_store
+from shardkv_addons.backup.restoring import cluster_writer
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.restoring import everything
 from tests.backup.small_disks import separate_disks, small_cluster, user_pairs

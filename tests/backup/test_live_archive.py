@@ -6,10 +6,10 @@ from itertools import count
 
 import pytest
 
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import BackupError, manifest_name
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.retention import catalog
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import BackupError, manifest_name
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.retention import catalog
 from tests.backup.archived_logs import Cluster, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.helpers.cases import cases

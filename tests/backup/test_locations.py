@@ -1,6 +1,6 @@
 """A backup's location is a URL, or the path of a directory."""
 
-from shardkv.backup.stores.open import normalize_url
+from shardkv_addons.backup.stores.open import normalize_url
 
 
 def test_a_bare_name_is_a_directory_if_that_exists_but_a_url_never_is(tmp_path, monkeypatch):

@@ -6,13 +6,13 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.retention.location_owner import ForeignArchive, check_own_location
-from shardkv.backup.retention.reserve import RESERVE_NAME
-from shardkv.cli.backups.archive_service import _find_other_file
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.cli.archive_service import _find_other_file
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.retention.location_owner import ForeignArchive, check_own_location
+from shardkv_addons.backup.retention.reserve import RESERVE_NAME
 from tests.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory

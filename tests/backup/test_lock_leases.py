@@ -5,8 +5,8 @@ from itertools import count
 
 import pytest
 
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.retention import gc_lock
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.retention import gc_lock
 from tests.backup.in_memory import InMemory
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time

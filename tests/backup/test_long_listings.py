@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from shardkv.backup.history.account_records import Position, list_records
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.retention import catalog
-from shardkv.backup.stores.store import ObjectInfo, chunk_name
+from shardkv_addons.backup.history.account_records import Position, list_records
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.retention import catalog
+from shardkv_addons.backup.stores.store import ObjectInfo, chunk_name
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import add_backup
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -21,7 +21,7 @@ async def list_with_outages(monkeypatch, outages):
     """`outages` has the seconds for which the store fails once a page is first requested."""
     from obstore.exceptions import GenericError
 
-    from shardkv.backup.stores import object_store
+    from shardkv_addons.backup.stores import object_store
 
     now, down_until = asyncio.get_running_loop().time, {}
 

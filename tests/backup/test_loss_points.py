@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.backup.restoring.incident_times import DatedIncident
-from shardkv.backup.restoring.loss_points import points_before
+from shardkv_addons.backup.restoring.incident_times import DatedIncident
+from shardkv_addons.backup.restoring.loss_points import points_before
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import add_backup
 

@@ -7,13 +7,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup import source
-from shardkv.backup.creation import create, group_copy, log_tail
-from shardkv.backup.creation.copy_set import MAX_ATTEMPTS
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.source import GroupView, SourceLost
 from shardkv.server import state_views
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup import source
+from shardkv_addons.backup.creation import create, group_copy, log_tail
+from shardkv_addons.backup.creation.copy_set import MAX_ATTEMPTS
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.source import GroupView, SourceLost
 from tests.backup.busy_cluster import Run, check_writes, fill, keep_writing, simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.helpers.cases import cases

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from shardkv.backup.manifest import Damaged, GroupBackup, Manifest, ShardDigest
+from shardkv_addons.backup.manifest import Damaged, GroupBackup, Manifest, ShardDigest
 
 MANIFEST = Manifest("id", "c", 3, 1000, 2, {gid: GroupBackup(7, 2, f"{gid:016x}") for gid in (2, 10)})
 

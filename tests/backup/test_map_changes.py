@@ -7,14 +7,14 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation import backup_point
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import FORMAT_WITH_ZSTD, BackupError
-from shardkv.backup.retention import catalog
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation import backup_point
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import FORMAT_WITH_ZSTD, BackupError
+from shardkv_addons.backup.retention import catalog
 from tests.backup.busy_cluster import (
     Run,
     check_writes,

@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.creation.ownership_replay import OwnershipReplay
-from shardkv.backup.history.archive import WATERMARK_FORMAT_WITH_ZSTD, ArchivedGroup, Watermark
-from shardkv.backup.manifest import FORMAT_WITH_ZSTD, BackupError, Damaged, Manifest
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.state import commands, layout
 from shardkv.wire.kv.features import LEVEL
+from shardkv_addons.backup.creation.ownership_replay import OwnershipReplay
+from shardkv_addons.backup.history.archive import WATERMARK_FORMAT_WITH_ZSTD, ArchivedGroup, Watermark
+from shardkv_addons.backup.manifest import FORMAT_WITH_ZSTD, BackupError, Damaged, Manifest
 from tests.backup.archived_logs import Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 

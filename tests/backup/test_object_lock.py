@@ -7,7 +7,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from shardkv.backup.manifest import BackupError
+from shardkv_addons.backup.manifest import BackupError
 from tests.backup.object_servers import NAMES, Bucket, serving
 from tests.backup.s3_stores import patient, store_at  # noqa: F401
 

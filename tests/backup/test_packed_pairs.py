@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.manifest import Chunker
 from shardkv.wire.kv.frames import MalformedFrame, pack_page
 from shardkv.wire.kv.packed_pairs import PackedPairs
+from shardkv_addons.backup.manifest import Chunker
 
 RNG = Random(1)
 KEYS = [prefix + b"%d" % number for prefix in (b"c", b"d", b"m") for number in range(100)]

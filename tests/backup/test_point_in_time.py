@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history.archive import Segment, Watermark, watermark_name
-from shardkv.backup.manifest import BackupError, manifest_name
 from shardkv.shardctrler.shard_map import Change, Group, Merge, Move
 from shardkv.state import commands
 from shardkv.state.ownership import State
+from shardkv_addons.backup.history.archive import Segment, Watermark, watermark_name
+from shardkv_addons.backup.manifest import BackupError, manifest_name
 from tests.backup.archived_logs import CLUSTER, HOUR, ONE, TWO, Log, made, restored
 from tests.backup.in_memory import InMemory
 from tests.helpers.cases import cases

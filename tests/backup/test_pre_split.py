@@ -8,14 +8,14 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.data.key_sample import KeySample
-from shardkv.admin.data.pre_split import make_room
-from shardkv.admin.errors import Failed
-from shardkv.admin.session import Session
-from shardkv.backup.restoring.placement import MAX_LOG_BYTES
 from shardkv.raft.replica import ReplicaOptions
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerClient
 from shardkv.shardctrler.rejections import RejectionCode
+from shardkv_ops.admin.data.key_sample import KeySample
+from shardkv_ops.admin.data.pre_split import make_room
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.admin.session import Session
+from shardkv_ops.admin.shard_map.slice_placement import MAX_LOG_BYTES
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.restoring import everything
 from tests.backup.small_disks import keys_by_group, separate_disks, small_cluster, user_pairs
@@ -168,4 +168,4 @@ def test_the_plan_allows_for_the_default_size_of_a_log():
 @pytest.mark.processes
 def test_it_needs_no_dependency_of_the_servers():
     blocked = "import sys; sys.modules.update(rocksdict=None, google_crc32c=None, grpc=None, obstore=None)"
-    subprocess.run([sys.executable, "-c", f"{blocked}; import shardkv.admin.data.pre_split"], check=True)
+    subprocess.run([sys.executable, "-c", f"{blocked}; import shardkv_ops.admin.data.pre_split"], check=True)

@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.history.archive import watermark_name
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import BackupError, GroupBackup, Manifest
-from shardkv.backup.restoring.put_back import archive_end_ms, before_loss, lost_groups
+from shardkv_addons.backup.history.archive import watermark_name
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import BackupError, GroupBackup, Manifest
+from shardkv_addons.backup.restoring.put_back import archive_end_ms, before_loss, lost_groups
 from tests.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.backup.in_memory import InMemory
 from tests.sim.workloads.console import Console
@@ -42,7 +42,7 @@ async def test_only_a_loss_after_the_backup_is_reported(world: World) -> None:
 @in_world(groups=(1, 2), replicas=1, controllers=1)
 async def test_without_an_archive_the_last_backup_before_the_loss_is_chosen(world: World) -> None:
     backups = [replace(await manifest_of(world), time_ms=time_ms) for time_ms in (1, 2)]
-    with mock.patch("shardkv.backup.retention.catalog.list_backups", return_value=backups):
+    with mock.patch("shardkv_addons.backup.retention.catalog.list_backups", return_value=backups):
         with pytest.raises(BackupError, match="no backup from before the loss"):
             await before_loss(InMemory(), world.controller, 30, pytest.fail)
         world.wipe_group(2)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.backup.history.archive import watermark_name
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, ShardDigest
+from shardkv_addons.backup.history.archive import watermark_name
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import BackupError, GroupBackup, Manifest, ShardDigest
 from tests.backup.archived_logs import CLUSTER, Cluster, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 

@@ -7,10 +7,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
-from shardkv.backup.restoring.restore import Restore
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.scratch_database import ScratchDatabase
+from shardkv_addons.backup.restoring.rebuilt_group import RebuiltGroup
+from shardkv_addons.backup.restoring.restore import Restore
 from tests.backup.archived_logs import made, puts, single_group_log
 from tests.backup.in_memory import InMemory
 

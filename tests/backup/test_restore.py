@@ -9,15 +9,15 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring import cluster_writer
-from shardkv.backup.restoring.cluster_writer import HAS_DATA, RestoreRun, abort, locked_cluster
 from shardkv.client import BeingRestored
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import RestoreLock, State
 from shardkv.wire.rpc.interface import Dialer
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring import cluster_writer
+from shardkv_addons.backup.restoring.cluster_writer import HAS_DATA, RestoreRun, abort, locked_cluster
 from tests.backup.restoring import (
     KEYS,
     NAME,

@@ -12,9 +12,18 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shardkv.backup.history.last_holders import HeldRange
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring.cluster_writer import (
+from shardkv.raft.machine import STAMP
+from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
+from shardkv.state import commands
+from shardkv.state.restore_steps import list_restore_locks
+from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.kv import frames
+from shardkv.wire.rpc.interface import Dialer
+from shardkv_addons.backup.cli.backup_options import open_given_store
+from shardkv_addons.backup.history.last_holders import HeldRange
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring.cluster_writer import (
     HAS_DATA,
     OPTIONS,
     Installer,
@@ -25,17 +34,8 @@ from shardkv.backup.restoring.cluster_writer import (
     abort,
     locked_cluster,
 )
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.source import Throttle
-from shardkv.cli.backups.backup_options import open_given_store
-from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
-from shardkv.state import commands
-from shardkv.state.restore_steps import list_restore_locks
-from shardkv.wire.calls import Unreachable, ok_reply
-from shardkv.wire.kv import frames
-from shardkv.wire.rpc.interface import Dialer
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.source import Throttle
 from tests.backup import restoring
 from tests.backup.archived_logs import Log, made
 from tests.backup.in_memory import InMemory

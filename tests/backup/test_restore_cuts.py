@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.backup.restoring.assignment import cuts_by_size
-from shardkv.backup.restoring.placement import Slice
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
+from shardkv_ops.admin.shard_map.slice_assignment import cuts_by_size
+from shardkv_ops.admin.shard_map.slice_placement import Slice
 
 HALF = BALANCER_OPTIONS.split_bytes // 2
 # The first letter of a key is its shard.

@@ -8,15 +8,15 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring import cluster_writer, layout
-from shardkv.backup.restoring.cluster_writer import HAS_DATA, abort, list_all_locks
-from shardkv.backup.restoring.restore import Restore
-from shardkv.cli.backups.backup_options import open_given_store
 from shardkv.client import BeingRestored
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.cli.backup_options import open_given_store
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring import cluster_writer, layout
+from shardkv_addons.backup.restoring.cluster_writer import HAS_DATA, abort, list_all_locks
+from shardkv_addons.backup.restoring.restore import Restore
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.restoring import everything, restore
 from tests.backup.small_disks import keys_by_group, separate_disks, small_cluster, user_pairs
@@ -323,7 +323,7 @@ async def interrupt_at(world, written_bytes):
 
 async def fail_in_the_default_map(world):
     """Do what releases up to 0.16 did: write everything to one group, and leave the shards locked."""
-    with mock.patch("shardkv.backup.restoring.restore.lay_out"):
+    with mock.patch("shardkv_addons.backup.restoring.restore.lay_out"):
         await interrupt_at(world, 150_000)
 
 
@@ -463,7 +463,7 @@ def test_a_write_between_the_layout_and_the_data_fails_the_restore_and_is_kept(m
             await layout.lay_out(*arguments)
             await world.clerk().put(PAIRS[200][0], b"mine")
 
-        monkeypatch.setattr("shardkv.backup.restoring.restore.lay_out", lay_out_and_write)
+        monkeypatch.setattr("shardkv_addons.backup.restoring.restore.lay_out", lay_out_and_write)
         with pytest.raises(BackupError, match=HAS_DATA):
             await restore(world, pairs=PAIRS)
         assert await everything(world) == {PAIRS[200][0]: b"mine"}

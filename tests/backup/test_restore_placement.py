@@ -7,14 +7,14 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring.layout import _choose_owners
-from shardkv.backup.restoring.placement import Disks, sizes_by_group
-from shardkv.backup.restoring.slices import Slice, measure_slices
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import Shard, inside
 from shardkv.wire.status import ReplicaStatus, VolumeStatus
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring.layout import _choose_owners
+from shardkv_addons.backup.restoring.slices import Slice, measure_slices
+from shardkv_ops.admin.shard_map.slice_placement import Disks, sizes_by_group
 
 KB = 1000
 RESERVE_BYTES = 50 * KB
@@ -55,7 +55,7 @@ def test_the_size_does_not_depend_on_the_first_values_of_a_slice(is_random_first
     values = [Random(number).randbytes(70_000) for number in range(4)]
     pairs = [(b"%d/%d" % (n, not is_random_first), value) for n, value in enumerate(values)]
     pairs += [(b"%d/%d" % (n, is_random_first), bytes(900_000)) for n in range(4)]
-    with mock.patch("shardkv.backup.restoring.slices.MIN_SLICE_BYTES", 950_000):
+    with mock.patch("shardkv_addons.backup.restoring.slices.MIN_SLICE_BYTES", 950_000):
         slices = slices_of(sorted(pairs))
     assert 280_000 < sum(each.min_bytes for each in slices) < 500_000
 

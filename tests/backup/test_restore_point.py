@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.backup.history.archive import watermark_name
-from shardkv.backup.manifest import BackupError, manifest_name
-from shardkv.backup.restoring.restore_point import LATEST, MAX_ROUND_MS, choose_restore_point
-from shardkv.backup.stores.clusters import cluster_labels
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv_addons.backup.history.archive import watermark_name
+from shardkv_addons.backup.manifest import BackupError, manifest_name
+from shardkv_addons.backup.restoring.restore_point import LATEST, MAX_ROUND_MS, choose_restore_point
+from shardkv_addons.backup.stores.clusters import cluster_labels
 from tests.backup.archived_logs import CLUSTER, Cluster, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import add_backup

@@ -6,14 +6,19 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.history.account_records import AccountRecord, list_records, prune_records, write_record
-from shardkv.backup.manifest import Damaged
-from shardkv.backup.restoring.restore_point import choose_restore_point
-from shardkv.backup.restoring.restored_accounts import RestoredAccounts, read_accounts
-from shardkv.backup.stores.store import chunk_name
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.wire.security.secrets import Verifier
+from shardkv_addons.backup.history.account_records import (
+    AccountRecord,
+    list_records,
+    prune_records,
+    write_record,
+)
+from shardkv_addons.backup.manifest import Damaged
+from shardkv_addons.backup.restoring.restore_point import choose_restore_point
+from shardkv_addons.backup.restoring.restored_accounts import RestoredAccounts, read_accounts
+from shardkv_addons.backup.stores.store import chunk_name
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import add_backup
 

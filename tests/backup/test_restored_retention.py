@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.stores.open import open_store
 from shardkv.wire.util.text import format_time
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.stores.open import open_store
 from tests.doubles import inline
 from tests.server.retained_changes import passed_time, retain
 from tests.sim.workloads.console import Console

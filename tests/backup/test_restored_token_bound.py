@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardkv.backup.restoring.restore import Restore
 from shardkv.state.locks import MIN_SKIP, MIN_SKIP_WITH_VERSIONS, token_ceiling
+from shardkv_addons.backup.restoring.restore import Restore
 from tests.backup.archived_logs import START
 from tests.backup.restoring import Group
 

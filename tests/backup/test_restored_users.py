@@ -7,11 +7,6 @@ from unittest import mock
 import pytest
 
 from shardkv.access.callers import authenticate_token, user_of
-from shardkv.admin.backups.restore_settings import accounts_to_restore, restore_users
-from shardkv.admin.errors import Failed
-from shardkv.backup.history.account_records import AccountRecord
-from shardkv.backup.manifest import BackupError, Damaged
-from shardkv.backup.restoring.restored_accounts import RestoredAccounts
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access import accounts as accounts_module
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
@@ -20,6 +15,11 @@ from shardkv.shardctrler.features import DISABLED_USERS_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.security.auth import Caller, Login
 from shardkv.wire.security.secrets import Verifier
+from shardkv_addons.backup.admin.restore_settings import accounts_to_restore, restore_users
+from shardkv_addons.backup.history.account_records import AccountRecord
+from shardkv_addons.backup.manifest import BackupError, Damaged
+from shardkv_addons.backup.restoring.restored_accounts import RestoredAccounts
+from shardkv_ops.admin.errors import Failed
 from tests.shardctrler.sample_messages import request
 from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import Console

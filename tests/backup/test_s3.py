@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.backup.manifest import BackupError, Missing
-from shardkv.backup.stores.object_store import find_credentials
-from shardkv.backup.stores.open import open_store
-from shardkv.backup.stores.store import Store
-from shardkv.process.certificates import Authority
 from shardkv.wire.security.auth import NodeName
+from shardkv_addons.backup.manifest import BackupError, Missing
+from shardkv_addons.backup.stores.object_store import find_credentials
+from shardkv_addons.backup.stores.open import open_store
+from shardkv_addons.backup.stores.store import Store
+from shardkv_ops.process.certificates import Authority
 from tests.backup.object_servers import NAMES, serving
 from tests.backup.s3_stores import (
     patient,  # noqa: F401

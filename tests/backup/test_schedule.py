@@ -7,15 +7,15 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Break
-from shardkv.backup.creation import schedule
-from shardkv.backup.history.entry_times import TOLERANCE_MS
-from shardkv.backup.manifest import BackupError, Damaged, manifest_name
-from shardkv.backup.retention import catalog, gc_lock
-from shardkv.backup.retention.corrupt_backups import CorruptBackups
-from shardkv.backup.stores.store import DirectoryStore, StoreFull, chunk_name
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.wire.calls import Code, reject
+from shardkv_addons.backup.archiving.archiver import Break
+from shardkv_addons.backup.creation import schedule
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS
+from shardkv_addons.backup.manifest import BackupError, Damaged, manifest_name
+from shardkv_addons.backup.retention import catalog, gc_lock
+from shardkv_addons.backup.retention.corrupt_backups import CorruptBackups
+from shardkv_addons.backup.stores.store import DirectoryStore, StoreFull, chunk_name
 from tests.backup.archived_logs import HOUR, puts, restored
 from tests.backup.scheduled_cluster import DAY, World
 from tests.doubles import inline

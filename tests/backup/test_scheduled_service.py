@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, LiveCluster, attempt
-from shardkv.cli.main import main
-from shardkv.cli.shared.options import ConnectionOptions
-from shardkv.node import systemd
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared.options import ConnectionOptions
+from shardkv_ops.node import systemd
 from tests.backup.object_servers import object_server
 
 pytestmark = pytest.mark.processes
@@ -27,7 +27,7 @@ def test_an_installed_schedule_prunes_in_s3_and_restores_with_users(tmp_path, mo
     monkeypatch.setattr(systemd, "_run", lambda *command: calls.append(command))
     monkeypatch.setattr(systemd, "check_machine", lambda *_: None)
     monkeypatch.setattr(systemd.pwd, "getpwnam", lambda _: user)
-    monkeypatch.setattr("shardkv.cli.shared.options._options", ConnectionOptions())
+    monkeypatch.setattr("shardkv_ops.cli.shared.options._options", ConnectionOptions())
     (tmp_path / "profile").write_text("[default]\naws_access_key_id=id\naws_secret_access_key=hidden$1\n")
     with object_server() as endpoint, LiveCluster(**SMALL) as old, LiveCluster(**SMALL) as new:
         s3 = {"AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "profile"), "AWS_ENDPOINT_URL": endpoint}

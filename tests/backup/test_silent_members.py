@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.backups.archiving import ArchiveRunner
-from shardkv.backup import source
-from shardkv.backup.archiving import archiver as archiver_module
-from shardkv.backup.archiving.archiver import MAX_TRANSFERS, MEMBER_WAIT_SECONDS
-from shardkv.backup.source import MaybeCompacted, SourceLost
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv_addons.backup import source
+from shardkv_addons.backup.admin.archiving import ArchiveRunner
+from shardkv_addons.backup.archiving import archiver as archiver_module
+from shardkv_addons.backup.archiving.archiver import MAX_TRANSFERS, MEMBER_WAIT_SECONDS
+from shardkv_addons.backup.source import MaybeCompacted, SourceLost
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.large_cluster import INTERVAL, LargeCluster, now
 from tests.sim.environment.virtual_time import in_virtual_time

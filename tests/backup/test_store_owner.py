@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from shardkv.backup.stores.store import DirectoryStore
+from shardkv_addons.backup.stores.store import DirectoryStore
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")

@@ -6,13 +6,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from shardkv.backup.creation.chunk_writer import ChunkWriter
-from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
-from shardkv.backup.retention import catalog, gc_lock
-from shardkv.backup.retention.removal_notices import NOTICE_PREFIX, announcing_removal
-from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
-from shardkv.backup.stores.store import DirectoryStore, chunk_name
 from shardkv.wire.util import platform
+from shardkv_addons.backup.creation.chunk_writer import ChunkWriter
+from shardkv_addons.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
+from shardkv_addons.backup.retention import catalog, gc_lock
+from shardkv_addons.backup.retention.removal_notices import NOTICE_PREFIX, announcing_removal
+from shardkv_addons.backup.stores.encryption import BackupKey, EncryptedStore
+from shardkv_addons.backup.stores.store import DirectoryStore, chunk_name
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim.environment.virtual_time import in_virtual_time

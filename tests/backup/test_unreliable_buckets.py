@@ -6,15 +6,15 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.archiving.watermarks import NAMES_PER_ROUND
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
-from shardkv.backup.retention import catalog
-from shardkv.backup.retention.removal_notices import AnnouncedRemovals
-from shardkv.backup.stores import object_store
-from shardkv.backup.stores.encryption import BackupKey, EncryptedStore, check_store_key
-from shardkv.backup.stores.object_store import PAGE_OBJECTS, RETRIES
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.archiving.watermarks import NAMES_PER_ROUND
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring.restore_point import LATEST, choose_restore_point
+from shardkv_addons.backup.retention import catalog
+from shardkv_addons.backup.retention.removal_notices import AnnouncedRemovals
+from shardkv_addons.backup.stores import object_store
+from shardkv_addons.backup.stores.encryption import BackupKey, EncryptedStore, check_store_key
+from shardkv_addons.backup.stores.object_store import PAGE_OBJECTS, RETRIES
 from tests.backup.archived_logs import Cluster, made, puts, single_group_log
 from tests.backup.large_cluster import LargeCluster
 from tests.backup.object_servers import NAMES, Bucket, serving

@@ -6,12 +6,12 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from shardkv.backup.history.account_records import AccountRecord, write_record
-from shardkv.backup.history.archive import save_gap_watermark, watermark_name
-from shardkv.backup.history.archive_check import ArchiveCheck
-from shardkv.backup.stores.clusters import groups_of
-from shardkv.cli.main import main
 from shardkv.shardctrler.access.accounts import Accounts
+from shardkv_addons.backup.history.account_records import AccountRecord, write_record
+from shardkv_addons.backup.history.archive import save_gap_watermark, watermark_name
+from shardkv_addons.backup.history.archive_check import ArchiveCheck
+from shardkv_addons.backup.stores.clusters import groups_of
+from shardkv_ops.cli.main import main
 from tests.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import add_backup
@@ -24,7 +24,7 @@ from tests.sim.environment.virtual_time import in_virtual_time
 def store(monkeypatch):
     store = InMemory()
     monkeypatch.setattr(asyncio, "to_thread", inline)
-    monkeypatch.setattr("shardkv.cli.backups.backup.open_given_store", lambda *_: store)
+    monkeypatch.setattr("shardkv_addons.backup.cli.backup.open_given_store", lambda *_: store)
     return store
 
 

@@ -6,11 +6,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.errors import UNREACHABLE, explain_error
-from shardkv.benchmark import workers
-from shardkv.benchmark.results import RunResults
 from shardkv.client.errors import DeadlineExceeded, ShardKVError, Unavailable, with_reason
 from shardkv.wire.calls import Reason
+from shardkv_addons.benchmark import workers
+from shardkv_addons.benchmark.results import RunResults
+from shardkv_ops.admin.errors import UNREACHABLE, explain_error
 
 
 def fail_before_the_load(error: ShardKVError, pipe) -> None:

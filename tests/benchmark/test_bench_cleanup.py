@@ -7,15 +7,22 @@ from typing import Any, cast
 
 import pytest
 
-from shardkv.admin.session import Session
-from shardkv.admin.shard_map.bench_boundaries import MAX_MIGRATED_KEYS, remove_boundaries
-from shardkv.benchmark.driver import _async_operations, _blocking_operations, clear
-from shardkv.benchmark.workload import DELETE_RANGE, SHAPES, WORKLOADS, OperationGenerator, Workload, parse_mix
-from shardkv.cli.measure.bench_view import LiveView
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.split_keys import has_sequential_keys
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config
+from shardkv_addons.benchmark.boundaries import MAX_MIGRATED_KEYS, remove_boundaries
+from shardkv_addons.benchmark.cli.bench_view import LiveView
+from shardkv_addons.benchmark.driver import _async_operations, _blocking_operations, clear
+from shardkv_addons.benchmark.workload import (
+    DELETE_RANGE,
+    SHAPES,
+    WORKLOADS,
+    OperationGenerator,
+    Workload,
+    parse_mix,
+)
+from shardkv_ops.admin.session import Session
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world

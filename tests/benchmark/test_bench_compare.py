@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.benchmark.comparison import SavedRun
-from shardkv.benchmark.comparison_plot import draw_comparison
-from shardkv.cli.main import main
+from shardkv_addons.benchmark.comparison import SavedRun
+from shardkv_addons.benchmark.comparison_plot import draw_comparison
+from shardkv_ops.cli.main import main
 from tests.helpers.refusals import assert_refused
 
 # The fields of release 0.18 that a comparison reads.

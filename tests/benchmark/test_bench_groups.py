@@ -12,11 +12,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.benchmark.driver import LoadPlan, Recorder, clear, drive, drive_threads, preload
-from shardkv.benchmark.idle_groups import explain_uneven_load
-from shardkv.benchmark.leftovers import random_run_name, remove_leftovers
-from shardkv.benchmark.results import Interval, RunResults
-from shardkv.benchmark.workload import (
+from shardkv.shardctrler.shard_map import Config, Group, Shard
+from shardkv_addons.benchmark.driver import LoadPlan, Recorder, clear, drive, drive_threads, preload
+from shardkv_addons.benchmark.idle_groups import explain_uneven_load
+from shardkv_addons.benchmark.leftovers import random_run_name, remove_leftovers
+from shardkv_addons.benchmark.results import Interval, RunResults
+from shardkv_addons.benchmark.workload import (
     SHAPES,
     TABULATED_RANKS,
     WORKLOADS,
@@ -25,7 +26,6 @@ from shardkv.benchmark.workload import (
     Workload,
     zipfian_ranks,
 )
-from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.sim.world import in_world
 
 PUTS = Workload(*WORKLOADS["put"], 3000, 1, name=random_run_name())
@@ -165,7 +165,7 @@ def test_zipfian_ranks_are_those_of_a_complete_table(count):
 
 @pytest.mark.parametrize("distribution", ["zipfian", "latest"])
 def test_memory_does_not_grow_with_the_keys(distribution, monkeypatch):
-    monkeypatch.setattr("shardkv.benchmark.workload.MAX_LATEST_KEYS", 100)
+    monkeypatch.setattr("shardkv_addons.benchmark.workload.MAX_LATEST_KEYS", 100)
     tracemalloc.start()
     try:
         source = OperationGenerator(replace(PUTS, distribution=distribution, keys=10**6), 0, 1, Random(1))

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from shardkv.admin.session import Session
-from shardkv.benchmark.results import SeenConfig
-from shardkv.cli.measure.bench_map import MapFollower
 from shardkv.shardctrler.client import ControllerClient
+from shardkv_addons.benchmark.cli.bench_map import MapFollower
+from shardkv_addons.benchmark.results import SeenConfig
+from shardkv_ops.admin.session import Session
 from tests.sim.environment.network import SimDialer
 from tests.sim.world import in_world
 

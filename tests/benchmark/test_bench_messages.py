@@ -5,12 +5,12 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from shardkv.benchmark.idle_groups import explain_idle_groups
-from shardkv.benchmark.results import Interval, RunResults
-from shardkv.benchmark.workload import WORKLOADS, Workload
-from shardkv.cli.main import main
-from shardkv.cli.measure import bench
 from shardkv.shardctrler.shard_map import Config, Group, Shard
+from shardkv_addons.benchmark.cli import bench
+from shardkv_addons.benchmark.idle_groups import explain_idle_groups
+from shardkv_addons.benchmark.results import Interval, RunResults
+from shardkv_addons.benchmark.workload import WORKLOADS, Workload
+from shardkv_ops.cli.main import main
 from tests.helpers.refusals import assert_refused
 
 # Group 3 has no printable keys, and group 4 has no shard.

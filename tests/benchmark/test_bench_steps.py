@@ -7,14 +7,14 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from shardkv.benchmark import workers
-from shardkv.benchmark.leftovers import Cleanup
-from shardkv.benchmark.results import Interval, RunResults
-from shardkv.benchmark.workers import MAX_CALLERS
-from shardkv.cli.main import main
-from shardkv.cli.measure import bench
 from shardkv.client import PermissionDenied, Unavailable
 from shardkv.shardctrler.shard_map import Config
+from shardkv_addons.benchmark import workers
+from shardkv_addons.benchmark.cli import bench
+from shardkv_addons.benchmark.leftovers import Cleanup
+from shardkv_addons.benchmark.results import Interval, RunResults
+from shardkv_addons.benchmark.workers import MAX_CALLERS
+from shardkv_ops.cli.main import main
 
 
 @pytest.fixture

@@ -10,11 +10,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.benchmark import threads as _threads
-from shardkv.benchmark.driver import LoadPlan, Recorder, drive_threads
-from shardkv.benchmark.results import Interval
-from shardkv.benchmark.threads import MIN_STALL_SECONDS, STALL_FACTOR, CallerThreads
-from shardkv.benchmark.workload import WORKLOADS, OperationGenerator, Workload
+from shardkv_addons.benchmark import threads as _threads
+from shardkv_addons.benchmark.driver import LoadPlan, Recorder, drive_threads
+from shardkv_addons.benchmark.results import Interval
+from shardkv_addons.benchmark.threads import MIN_STALL_SECONDS, STALL_FACTOR, CallerThreads
+from shardkv_addons.benchmark.workload import WORKLOADS, OperationGenerator, Workload
 
 
 @pytest.fixture(autouse=True)

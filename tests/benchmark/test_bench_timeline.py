@@ -9,12 +9,20 @@ from unittest import mock
 
 import pytest
 
-from shardkv.benchmark import workers
-from shardkv.benchmark.driver import FIRST_CALLERS, LoadPlan, Recorder, Schedule, clear, drive, drive_threads
-from shardkv.benchmark.plot import draw
-from shardkv.benchmark.results import Interval, MapEvent, RunResults, SeenConfig
-from shardkv.benchmark.workload import WORKLOADS, OperationGenerator, Workload, parse_mix
-from shardkv.cli.measure.bench_view import IntervalLines
+from shardkv_addons.benchmark import workers
+from shardkv_addons.benchmark.cli.bench_view import IntervalLines
+from shardkv_addons.benchmark.driver import (
+    FIRST_CALLERS,
+    LoadPlan,
+    Recorder,
+    Schedule,
+    clear,
+    drive,
+    drive_threads,
+)
+from shardkv_addons.benchmark.plot import draw
+from shardkv_addons.benchmark.results import Interval, MapEvent, RunResults, SeenConfig
+from shardkv_addons.benchmark.workload import WORKLOADS, OperationGenerator, Workload, parse_mix
 
 NOON = 12 * 3600.0  # The Unix time at which the runs of these tests begin.
 CONFIGS = [SeenConfig(0.0, 2), SeenConfig(NOON + 1.2, 3)]

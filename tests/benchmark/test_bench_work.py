@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.benchmark.driver import LoadPlan, Recorder, clear, drive, find_lookalike, preload
-from shardkv.benchmark.leftovers import remove_leftovers
-from shardkv.benchmark.results import Interval
-from shardkv.benchmark.work import Work, explain_work
-from shardkv.benchmark.workload import KINDS, SHAPES, OperationGenerator, Workload, bench_key, parse_mix
+from shardkv_addons.benchmark.driver import LoadPlan, Recorder, clear, drive, find_lookalike, preload
+from shardkv_addons.benchmark.leftovers import remove_leftovers
+from shardkv_addons.benchmark.results import Interval
+from shardkv_addons.benchmark.work import Work, explain_work
+from shardkv_addons.benchmark.workload import KINDS, SHAPES, OperationGenerator, Workload, bench_key, parse_mix
 from tests.sim.world import in_world
 
 KEYS, VALUE_BYTES = 8, 10
@@ -83,7 +83,7 @@ async def test_clean_deletes_the_keys_of_one_run_and_no_others(world):
 
 @pytest.mark.parametrize("batch_keys", [1, 1000])
 def test_clean_leaves_a_row_that_has_the_form_of_a_key_if_its_table_is_foreign(monkeypatch, batch_keys):
-    monkeypatch.setattr("shardkv.benchmark.leftovers.BATCH_KEYS", batch_keys)
+    monkeypatch.setattr("shardkv_addons.benchmark.leftovers.BATCH_KEYS", batch_keys)
     table = {bench_key(3, "orders")[:-12] + b"%012d" % number for number in (3, 4)}
     stored = table | {bench_key(number, "orders") for number in range(KEYS)}
 

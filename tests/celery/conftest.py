@@ -5,11 +5,11 @@ from itertools import count
 
 import pytest
 
-from shardkv.celery import broadcasts, outages, outbox, publications, queues
-from shardkv.celery.options import TUNING
 from shardkv.client._sync import driver
 from shardkv.state import commands
 from shardkv.wire.kv.features import LEVEL
+from shardkv_addons.celery import broadcasts, outages, outbox, publications, queues
+from shardkv_addons.celery.options import TUNING
 from tests.celery.application import make_app
 from tests.client.one_group import OneGroup
 

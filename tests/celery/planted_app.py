@@ -7,7 +7,7 @@ from pathlib import Path
 from celery import signals
 from celery.worker import request, strategy
 
-from shardkv.celery import internals
+from shardkv_addons.celery import internals
 from tests.celery.application import runs
 from tests.celery.worker_app import app
 

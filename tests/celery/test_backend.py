@@ -11,7 +11,7 @@ from celery.result import ResultSet
 
 from shardkv import Atomic, OutcomeUnknown, ShardClerk, Unavailable, Watch
 from shardkv.celery import TooLarge
-from shardkv.celery.chords import Chord
+from shardkv_addons.celery.chords import Chord
 from tests.celery.helpers import inside_task, keys, stats
 from tests.celery.site import WAIT
 

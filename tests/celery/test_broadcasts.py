@@ -9,9 +9,10 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from shardkv import Batch, Change, PermissionDenied, Reset, Synced, Unavailable, Watch
-from shardkv.celery import TooLarge, inbox
-from shardkv.celery.broadcasts import SeenKeys
-from shardkv.celery.options import TUNING
+from shardkv.celery import TooLarge
+from shardkv_addons.celery import inbox
+from shardkv_addons.celery.broadcasts import SeenKeys
+from shardkv_addons.celery.options import TUNING
 from tests.celery.helpers import Receiver, keys, stats
 from tests.celery.site import WAIT
 from tests.helpers.waiting import until

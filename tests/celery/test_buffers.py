@@ -11,10 +11,10 @@ import pytest
 from celery.worker import state as worker_state
 from kombu import Exchange
 
-from shardkv.celery.inbox import Inbox
-from shardkv.celery.options import TUNING
-from shardkv.celery.outbox import Outbox
-from shardkv.celery.prefetch import Prefetch
+from shardkv_addons.celery.inbox import Inbox
+from shardkv_addons.celery.options import TUNING
+from shardkv_addons.celery.outbox import Outbox
+from shardkv_addons.celery.prefetch import Prefetch
 from tests.celery.helpers import keys
 from tests.celery.site import WAIT
 from tests.helpers.waiting import until
@@ -48,8 +48,8 @@ def test_a_hurried_outbox_waits_for_its_batch_as_long_as_the_last_one_took(
     monkeypatch, send_seconds, batch_size, waits
 ):
     batches, clock = [], SimpleNamespace(now=0, monotonic=lambda: clock.now)
-    monkeypatch.setattr("shardkv.celery.outbox.time", clock)
-    monkeypatch.setattr("shardkv.celery.outbox.TUNING", replace(TUNING, batch_pause_seconds=LONG))
+    monkeypatch.setattr("shardkv_addons.celery.outbox.time", clock)
+    monkeypatch.setattr("shardkv_addons.celery.outbox.TUNING", replace(TUNING, batch_pause_seconds=LONG))
 
     def send(items):
         clock.now += send_seconds
@@ -106,7 +106,7 @@ def test_closing_an_outbox_sends_the_item_of_an_interrupted_call(fail):
 @pytest.fixture
 def clock(monkeypatch):
     clock = Mock(return_value=0.0)
-    monkeypatch.setattr("shardkv.celery.inbox.time", Mock(monotonic=clock))
+    monkeypatch.setattr("shardkv_addons.celery.inbox.time", Mock(monotonic=clock))
     return clock
 
 

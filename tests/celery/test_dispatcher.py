@@ -12,11 +12,11 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 
 from shardkv import Atomic, Job, OutcomeUnknown, Queue, SessionExpired, Unavailable
-from shardkv.celery import internals, queues
-from shardkv.celery.attempts import Attempts
-from shardkv.celery.dispatcher import Dispatcher
-from shardkv.celery.options import TUNING
-from shardkv.celery.starts import Start
+from shardkv_addons.celery import internals, queues
+from shardkv_addons.celery.attempts import Attempts
+from shardkv_addons.celery.dispatcher import Dispatcher
+from shardkv_addons.celery.options import TUNING
+from shardkv_addons.celery.starts import Start
 from tests.celery.helpers import keys, records, stats
 from tests.celery.site import WAIT
 from tests.helpers.waiting import until
@@ -147,7 +147,7 @@ def test_a_pool_of_greenlets_has_as_many_slots_as_its_size(app, new_worker):
 
 
 def test_further_tasks_are_claimed_once_none_waits_in_the_worker(app, new_worker, monkeypatch):
-    monkeypatch.setattr("shardkv.celery.prefetch.TUNING", replace(TUNING, gather_seconds=10 * WAIT))
+    monkeypatch.setattr("shardkv_addons.celery.prefetch.TUNING", replace(TUNING, gather_seconds=10 * WAIT))
     send(app, LATE, "abcdef")
     worker = new_worker(prefetch=4)
     until(lambda: worker.connection.transport._inbox._tasks)

@@ -6,7 +6,7 @@ from queue import Empty
 import pytest
 from celery.result import ResultSet
 
-from shardkv.celery import replies
+from shardkv_addons.celery import replies
 from tests.celery.application import make_app
 from tests.celery.helpers import Receiver, reply, send, stats
 from tests.celery.site import WAIT

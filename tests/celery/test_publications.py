@@ -13,9 +13,10 @@ from kombu.exceptions import OperationalError
 
 import shardkv
 from shardkv import Atomic, OutcomeUnknown, OutOfSpace, SessionExpired, ShardClerk, Unavailable
-from shardkv.celery import TooLarge, channel, publications
-from shardkv.celery.revocations import Revocations
-from shardkv.celery.routes import Routes
+from shardkv.celery import TooLarge
+from shardkv_addons.celery import channel, publications
+from shardkv_addons.celery.revocations import Revocations
+from shardkv_addons.celery.routes import Routes
 from tests.celery.helpers import inside_task, keys, stats
 from tests.client.one_group import DONE, LATE, LOST, MUTE
 

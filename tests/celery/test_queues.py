@@ -15,10 +15,11 @@ from kombu.exceptions import OperationalError
 
 import shardkv
 from shardkv import QueueStats, ShardClerk, Unavailable
-from shardkv.celery import TooLarge, messages
-from shardkv.celery.options import TUNING
-from shardkv.celery.prefetch import Prefetch
-from shardkv.celery.routes import Routes
+from shardkv.celery import TooLarge
+from shardkv_addons.celery import messages
+from shardkv_addons.celery.options import TUNING
+from shardkv_addons.celery.prefetch import Prefetch
+from shardkv_addons.celery.routes import Routes
 from tests.celery.helpers import Receiver, inside_task, keys, stats
 from tests.celery.site import WAIT
 from tests.helpers.waiting import until
@@ -116,7 +117,7 @@ def test_slots_are_taken_in_batches_and_never_beyond_the_limit():
 @pytest.mark.parametrize("end", ["backlog", "batch", "time"])
 def test_slots_gather_while_the_consumer_has_a_backlog(monkeypatch, end):
     tuning = replace(TUNING, gather_seconds=0 if end == "time" else 10 * WAIT, max_batch=3)
-    monkeypatch.setattr("shardkv.celery.prefetch.TUNING", tuning)
+    monkeypatch.setattr("shardkv_addons.celery.prefetch.TUNING", tuning)
     prefetch, acquired = Prefetch(), []
     prefetch.set_limit(1)
     prefetch.has_backlog = Mock(return_value=True)
@@ -131,7 +132,7 @@ def test_slots_gather_while_the_consumer_has_a_backlog(monkeypatch, end):
 
 
 def test_stopping_ends_the_gathering(monkeypatch):
-    monkeypatch.setattr("shardkv.celery.prefetch.TUNING", replace(TUNING, gather_seconds=10 * WAIT))
+    monkeypatch.setattr("shardkv_addons.celery.prefetch.TUNING", replace(TUNING, gather_seconds=10 * WAIT))
     prefetch, stopped, acquired = Prefetch(), threading.Event(), []
     prefetch.set_limit(1)
     prefetch.has_backlog = Mock(return_value=True)
@@ -143,7 +144,7 @@ def test_stopping_ends_the_gathering(monkeypatch):
 
 
 def test_after_gathering_the_next_free_slot_is_taken_at_once(monkeypatch):
-    monkeypatch.setattr("shardkv.celery.prefetch.TUNING", replace(TUNING, gather_seconds=0))
+    monkeypatch.setattr("shardkv_addons.celery.prefetch.TUNING", replace(TUNING, gather_seconds=0))
     prefetch, acquired = Prefetch(), []
     prefetch.set_limit(1)
     prefetch.overdraw()
@@ -179,7 +180,7 @@ def test_a_forked_child_leaves_its_parents_tasks_and_event_loop_alone(app, conne
     receiver = Receiver(connection, "celery")
     receiver.next()
     with monkeypatch.context() as patch:
-        for module in (shardkv.celery.channel, shardkv.celery.transport):
+        for module in (shardkv_addons.celery.channel, shardkv_addons.celery.transport):
             patch.setattr(module, "os", Mock(getpid=lambda: os.getpid() + 1))
         receiver.channel.close()
         connection.transport.close_connection(connection.connection)

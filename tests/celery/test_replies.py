@@ -10,7 +10,7 @@ from math import inf
 import pytest
 from celery.exceptions import TimeoutError as ResultTimeout
 
-from shardkv.celery import replies
+from shardkv_addons.celery import replies
 from tests.celery.application import make_app
 from tests.celery.helpers import keys, reply, send, stats
 from tests.celery.site import WAIT

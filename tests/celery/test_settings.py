@@ -12,9 +12,9 @@ from celery.exceptions import ImproperlyConfigured
 import shardkv
 from shardkv import ShardClerk, Unavailable
 from shardkv.celery import Backend
-from shardkv.celery.masking import without_token
-from shardkv.celery.options import BrokerOptions, broker_options
-from shardkv.celery.store import open_store
+from shardkv_addons.celery.masking import without_token
+from shardkv_addons.celery.options import BrokerOptions, broker_options
+from shardkv_addons.celery.store import open_store
 from tests.celery.application import make_app
 
 pytestmark = pytest.mark.versions

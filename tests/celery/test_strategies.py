@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 from celery.worker import state as worker_state
 
-from shardkv.celery import starts
-from shardkv.celery.worker import WorkerStep
+from shardkv_addons.celery import starts
+from shardkv_addons.celery.worker import WorkerStep
 from tests.celery.helpers import keys, records, stats
 from tests.helpers.waiting import until
 

@@ -9,8 +9,8 @@ import pytest
 from kombu import Exchange, Queue
 
 from shardkv import Unavailable
-from shardkv.celery import temporary_queues
-from shardkv.celery.routes import Routes
+from shardkv_addons.celery import temporary_queues
+from shardkv_addons.celery.routes import Routes
 from tests.celery.helpers import Receiver
 from tests.helpers.waiting import until
 

@@ -13,11 +13,12 @@ from celery.worker.consumer.mingle import Mingle
 from celery.worker.request import Request
 
 from shardkv import ShardClerk, Unavailable
-from shardkv.celery import TaskBuried, internals, start_records, worker
-from shardkv.celery.burials import Burials
-from shardkv.celery.options import TUNING
-from shardkv.celery.starts import Start
-from shardkv.celery.worker import WorkerStep
+from shardkv.celery import TaskBuried
+from shardkv_addons.celery import internals, start_records, worker
+from shardkv_addons.celery.burials import Burials
+from shardkv_addons.celery.options import TUNING
+from shardkv_addons.celery.starts import Start
+from shardkv_addons.celery.worker import WorkerStep
 from tests.celery.application import runs
 from tests.celery.helpers import Receiver, keys, records, stats
 from tests.celery.site import WAIT
@@ -269,7 +270,7 @@ def test_each_burial_is_reported_once_and_its_mark_ends_with_it(app, burials, co
 
 
 def test_a_long_list_of_buried_jobs_is_checked_less_often(app, burials, clerk, monkeypatch):
-    monkeypatch.setattr("shardkv.celery.burials.JOBS_PER_CHECK", 2)
+    monkeypatch.setattr("shardkv_addons.celery.burials.JOBS_PER_CHECK", 2)
     marks = []
     for total in range(1, 5):
         clerk.put(f"celery/queues/celery/dead/{total:036}", "no task")
@@ -319,7 +320,7 @@ def test_the_heartbeat_outlasts_a_stop_and_a_lapse_but_not_the_shutdown(consumer
 def clock(monkeypatch):
     """The time that the checks for burials see."""
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr("shardkv.celery.burials.time", clock)
+    monkeypatch.setattr("shardkv_addons.celery.burials.time", clock)
     return clock
 
 

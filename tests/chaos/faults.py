@@ -14,12 +14,12 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from shardkv.local.processes import Process
 from shardkv.raft.integrity.corruption import SUSPECT_DISK_EVENTS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.storage.rocks import read_current
 from shardkv.wire.rpc.status import fetch_status
+from shardkv_ops.local.processes import Process
 from tests.chaos.site import CLIENTS, Site
 
 FLIPPED_BYTES = 16

@@ -4,8 +4,8 @@ So a replica that was down, or whose table file was corrupted, needs a snapshot 
 write load.
 """
 
-from shardkv.cli.main import main
 from shardkv.raft.replica import ReplicaOptions
+from shardkv_ops.cli.main import main
 
 COMPACT_BYTES, SEGMENT_BYTES = 128 << 10, 64 << 10
 

@@ -15,14 +15,14 @@ from random import Random
 from typing import ParamSpec, TypeVar
 
 from bench.live import free_port_base
-from shardkv.local.cluster import Cluster
-from shardkv.local.processes import HTTP_PROXY, Process
-from shardkv.observe.collecting.consistency_check import CheckNotStarted, check_controllers, check_group
-from shardkv.observe.collecting.overview import Overview, fetch_overview
-from shardkv.observe.diagnosing.diagnosis import problems, unserved_reasons
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.processes import HTTP_PROXY, Process
+from shardkv_ops.observe.collecting.consistency_check import CheckNotStarted, check_controllers, check_group
+from shardkv_ops.observe.collecting.overview import Overview, fetch_overview
+from shardkv_ops.observe.diagnosing.diagnosis import problems, unserved_reasons
 from tests.chaos.proxy import Partitions, Proxy
 from tests.chaos.socket_owner import OwnerLookup
 
@@ -43,7 +43,10 @@ class _Cluster(Cluster):
     _saving = threading.Lock()
 
     def command(self, process: Process) -> list[str]:
-        return [part.replace("shardkv.cli.main", "tests.chaos.serve") for part in super().command(process)]
+        return [
+            "tests.chaos.serve" if part == "shardkv" and before == "-m" else part
+            for before, part in pairwise(["", *super().command(process)])
+        ]
 
     def save(self) -> None:
         with self._saving:

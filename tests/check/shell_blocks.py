@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from textwrap import dedent
 
-from shardkv.local.cluster import Cluster
-from shardkv.local.ports import free_port_base
 from shardkv.wire.util.address import HTTP_PORT
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import ROOT
 from tests.harness import nursery
 

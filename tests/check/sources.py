@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent.parent
 # The folder with the README, docs/ and examples/ whose programs run. `compat/test_last_manual.py` changes it.
 MANUAL = Path(os.environ.get("MANUAL_UNDER_TEST", ROOT))
-PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv", "bench")
+PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv", "shardkv_ops", "shardkv_addons", "bench")
 # These packages lie beside `shardkv`, and are imported as its subpackages through links in `shardkv/`.
 MOUNTED = PACKAGES[:4]
 

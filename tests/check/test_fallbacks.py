@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = ("client", "proto", "raft", "shardctrler", "shardkv", "wire")
+FOLDERS = ("client", "proto", "raft", "shardctrler", "shardkv", "shardkv_ops", "shardkv_addons", "wire")
 # A comment may wrap between any two words of the mark.
 MARK = re.compile(r"Delete[\s#/]+in[\s#/]+(\d+)\.(\d+)\b")
 

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 import click
 from click.testing import CliRunner, Result
 
-from shardkv.cli.main import main
-from shardkv.cli.shared import options
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared import options
 
 CLOSED_ADDRESS = "127.0.0.1:1"  # Nothing listens on this privileged port.
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from shardkv.cli.main import FOREIGN_COMMANDS, OPTION_HINTS, SHARED_OPTIONS
+from shardkv_ops.cli.main import FOREIGN_COMMANDS, OPTION_HINTS, SHARED_OPTIONS
 from tests.check.sources import ROOT, sources
 from tests.cli.commands import COMMANDS
 
@@ -70,7 +70,7 @@ def in_source() -> Iterator[tuple[str, str]]:
 
 
 def in_alerts_and_deployments() -> Iterator[tuple[str, str]]:
-    for path in [*(ROOT / "deploy").rglob("*"), *(ROOT / "shardkv/web").glob("*.js")]:
+    for path in [*(ROOT / "deploy").rglob("*"), *(ROOT / "shardkv_addons/web").glob("*.js")]:
         if path.is_file() and path.suffix != ".pyc":
             text = path.read_text().replace("\\\n", " ")
             yield from ((path.name, line) for line in QUOTED.findall(text) + IN_SHELL.findall(text))

@@ -7,11 +7,11 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
 from shardkv.client import Unavailable
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import NOT_A_CONTROLLER, Code, Unreachable, ok_reply, reject
+from shardkv_ops.cli.main import main
 from tests.doubles.dialling import Scripted, gone
 from tests.sim.loop import run
 from tests.sim.workloads.console import Console
@@ -60,11 +60,11 @@ def is_a_group(address, method, payload):
 @pytest.fixture
 def error_of(monkeypatch):
     """Run a command in virtual time against a scripted controller, and return its error message."""
-    monkeypatch.setattr("shardkv.cli.shared.session.run_async", lambda work: run(work()))
+    monkeypatch.setattr("shardkv_ops.cli.shared.session.run_async", lambda work: run(work()))
     monkeypatch.setenv("SHARDKV_CONTROLLERS", "c:1")
 
     def invoke(command, script):
-        monkeypatch.setattr("shardkv.cli.shared.session.TcpDialer", lambda **options: Scripted(script))
+        monkeypatch.setattr("shardkv_ops.cli.shared.session.TcpDialer", lambda **options: Scripted(script))
         result = CliRunner().invoke(main, [*command.split(), "--timeout", "2", "-o", "json"])
         error = json.loads(result.stdout)["error"]
         assert (result.exit_code, error["kind"]) == (3, "ControllerUnavailable"), result.output

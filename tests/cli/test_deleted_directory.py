@@ -5,9 +5,9 @@ import errno
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin.errors import explain_error
-from shardkv.cli.main import main
-from shardkv.local.cluster import Cluster
+from shardkv_ops.admin.errors import explain_error
+from shardkv_ops.cli.main import main
+from shardkv_ops.local.cluster import Cluster
 from tests.cli.commands import forget
 
 

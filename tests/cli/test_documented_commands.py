@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.cli.main import main
 from tests.cli.commands import COMMANDS, forget
 from tests.cli.json_fields import NEEDS_NODES, described, fields
 from tests.compat.stored_clusters import unpack

@@ -7,12 +7,12 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv import AsyncShardClerk
-from shardkv.admin.errors import UNREACHABLE, explain_error
-from shardkv.cli.main import main
 from shardkv.client.errors import DeadlineExceeded, Unavailable
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import CertificateRejected
 from shardkv.wire.rpc.interface import Dialer
+from shardkv_ops.admin.errors import UNREACHABLE, explain_error
+from shardkv_ops.cli.main import main
 from tests.sim.loop import run as run_in_virtual_time
 
 
@@ -40,7 +40,7 @@ def test_a_duration_that_is_too_short_without_a_unit_gets_a_hint():
     ],
 )
 def test_shardkv_up_is_suggested_only_for_a_cluster_on_this_machine(monkeypatch, error, controllers, is_local):
-    monkeypatch.setattr("shardkv.cli.data.keys.open_clerk", mock.Mock(side_effect=error("no reply")))
+    monkeypatch.setattr("shardkv_ops.cli.data.keys.open_clerk", mock.Mock(side_effect=error("no reply")))
     monkeypatch.setenv("SHARDKV_CONTROLLERS", controllers)
     status, text = error_of("get k")
     assert status == 3 and ("shardkv up" in text) == is_local

@@ -12,14 +12,14 @@ from click.testing import CliRunner
 
 import shardkv
 from docs.reference.error_kinds import ERROR_KINDS
-from shardkv.admin.errors import BUILTIN_KINDS, DEFAULT_KINDS, REJECTED, explain_error, kind_of
-from shardkv.backup.manifest import Damaged
-from shardkv.cli.main import main
 from shardkv.client.errors import Overloaded, SessionExpired
 from shardkv.raft.disk import Unreadable
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.util.error_kind import ErrorWithKind
+from shardkv_addons.backup.manifest import Damaged
+from shardkv_ops.admin.errors import BUILTIN_KINDS, DEFAULT_KINDS, REJECTED, explain_error, kind_of
+from shardkv_ops.cli.main import main
 from tests.check.sources import ROOT
 
 # The functions that take a kind, each with its position.
@@ -102,7 +102,7 @@ def test_a_command_prints_a_listed_kind_and_status(monkeypatch, error):
         raise error
 
     monkeypatch.delenv("SHARDKV_TRACEBACK", raising=False)
-    monkeypatch.setattr("shardkv.cli.data.history.with_session", fail)
+    monkeypatch.setattr("shardkv_ops.cli.data.history.with_session", fail)
     result = CliRunner().invoke(main, ["admin", "retain", "-o", "json"])
     printed = json.loads(result.stdout)["error"]
     assert printed["status"] == result.exit_code and result.exit_code in ERROR_KINDS[printed["kind"]][0]

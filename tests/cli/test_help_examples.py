@@ -7,8 +7,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.command_table import SECTIONS
-from shardkv.cli.main import main
+from shardkv_ops.cli.command_table import SECTIONS
+from shardkv_ops.cli.main import main
 
 
 def paths(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
@@ -33,7 +33,7 @@ def test_the_help_of_every_command_has_an_example_of_that_command() -> None:
 
 
 def test_the_help_of_certs_has_the_real_validity() -> None:
-    from shardkv.process.certificates import VALIDITY_DAYS
+    from shardkv_ops.process.certificates import VALIDITY_DAYS
 
     text = " ".join(CliRunner().invoke(main, ["certs", "--help"]).output.split())
     assert f"expire {VALIDITY_DAYS} days after" in text and "protect ca.key" in text
@@ -53,7 +53,7 @@ def test_the_root_help_has_the_first_sentence_of_each_command() -> None:
 
 def test_the_root_help_marks_the_commands_whose_packages_are_missing(monkeypatch) -> None:
     assert "Needs the package" not in CliRunner().invoke(main, ["--help"]).output
-    monkeypatch.setattr("shardkv.cli.main.SERVER_PACKAGES", {"click", "absent"})
+    monkeypatch.setattr("shardkv_ops.cli.main.SERVER_PACKAGES", {"click", "absent"})
     marked = re.findall(r"(\w+) +\(Needs the package absent", CliRunner().invoke(main, ["--help"]).output)
     assert "up" in marked and "get" not in marked
 

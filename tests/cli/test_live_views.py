@@ -12,9 +12,9 @@ import pytest
 from rich.console import Console
 
 from bench.live import SHARDKV
-from shardkv.benchmark.plot import draw, throughput
-from shardkv.benchmark.results import Interval, RunResults
-from shardkv.cli.measure.bench_view import live_table
+from shardkv_addons.benchmark.cli.bench_view import live_table
+from shardkv_addons.benchmark.plot import draw, throughput
+from shardkv_addons.benchmark.results import Interval, RunResults
 
 
 def run_of(counts: list[int], seconds: float, latency: float = 0.002) -> RunResults:

@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import LiveCluster
-from shardkv.benchmark import workers
-from shardkv.cli.main import main
+from shardkv_addons.benchmark import workers
+from shardkv_ops.cli.main import main
 from tests.cli.commands import COMMANDS, forget
 
 TIMEOUT = "0.05"
@@ -163,5 +163,7 @@ def frozen_group() -> Iterator[LiveCluster]:
 def test_the_group_never_replies(name: str, frozen_group: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHARDKV_SECRET_FILE", str(frozen_group.secret_file))
     # The worker of `bench` runs in this process, because a busy machine takes seconds to start an interpreter.
-    monkeypatch.setattr("shardkv.cli.measure.bench.run", lambda job, *_: workers._with_tasks(job, 0, Mock()))
+    monkeypatch.setattr(
+        "shardkv_addons.benchmark.cli.bench.run", lambda job, *_: workers._with_tasks(job, 0, Mock())
+    )
     check_ends_in_time(name, frozen_group.cluster().processes[0].address, must_fail=False)

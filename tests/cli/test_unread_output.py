@@ -16,9 +16,9 @@ import click
 import pytest
 
 from bench.live import SHARDKV, LiveCluster
-from shardkv.local.ports import free_port_base
-from shardkv.observe.exporting import log_output
-from shardkv.observe.exporting.log_output import printing_in_background
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.observe.exporting import log_output
+from shardkv_ops.observe.exporting.log_output import printing_in_background
 from tests.helpers.waiting import until
 
 
@@ -189,8 +189,8 @@ def test_up_ends_in_order_after_its_reader_has_exited(tmp_path):
 
 PROXY = """
 import logging
-from shardkv.cli.run.serve import serve
-from shardkv.proxy import run
+from shardkv_ops.cli.run.serve import serve
+from shardkv_addons.proxy import run
 run.run_proxy = lambda *arguments, **options: logging.getLogger("shardkv.resp").warning("a warning")
 serve.main(["redis", "--controllers", "127.0.0.1:1"], standalone_mode=False)
 """
@@ -211,7 +211,7 @@ def test_a_proxy_writes_its_last_warning_before_it_exits():
 
 SERVER = """
 import logging, pathlib
-from shardkv.observe.exporting import log_output
+from shardkv_ops.observe.exporting import log_output
 log_output.FLUSH_SECONDS = 0.1
 log_output.configure("text", "INFO", pathlib.Path("log"))
 logging.info("stopping")
@@ -234,7 +234,7 @@ def test_a_server_logs_to_a_stream_that_a_program_has_redirected():
 
 AUDITED = """
 from shardkv.access.audit import AuditLog
-from shardkv.observe.exporting.log_output import queue_unhandled_warnings
+from shardkv_ops.observe.exporting.log_output import queue_unhandled_warnings
 queue_unhandled_warnings()
 audit = AuditLog(None)
 audit.record("login", who="app", allowed=True)

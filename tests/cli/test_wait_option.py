@@ -11,9 +11,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin import retrying
-from shardkv.cli.operate import probe
 from shardkv.wire.util import polling
+from shardkv_ops.admin import retrying
+from shardkv_ops.cli.operate import probe
 from tests.node.command_line import elsewhere, files, run, succeed  # noqa: F401
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
@@ -90,7 +90,7 @@ async def test_init_waits_for_a_late_node_and_for_the_shards_of_a_founded_cluste
     asyncio.get_running_loop().call_later(8, world.start_node, world.nodes[2])
     assert (await init("--timeout", "2")).exit_code == 3
     assert "every shard serves" in (await init("--timeout", "2", "--wait")).stdout
-    with mock.patch("shardkv.observe.collecting.overview.Overview.replicas_know_users", return_value=False):
+    with mock.patch("shardkv_ops.observe.collecting.overview.Overview.replicas_know_users", return_value=False):
         assert (await init()).exit_code == 0
         result = await init("--wait", "--wait-timeout", "3")
     assert result.exit_code == 3 and "is not ready after 3 s" in result.stderr

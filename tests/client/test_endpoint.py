@@ -22,8 +22,8 @@ from shardkv.client.errors import (
     ShardKVError,
     ValueTooLarge,
 )
-from shardkv.process.secret_file import fresh_secret
 from shardkv.wire.util.address import split_address
+from shardkv_ops.process.secret_file import fresh_secret
 
 SECRET = "t@k/en"
 FIRST, SECOND = fresh_secret(), fresh_secret()

@@ -19,7 +19,7 @@ from shardkv import (
     Tls,
     Unavailable,
 )
-from shardkv.process.certificates import Authority
+from shardkv_ops.process.certificates import Authority
 from tests.helpers.waiting import until
 from tests.wire.certificates import certify, flags
 

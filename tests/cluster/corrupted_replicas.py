@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.live import LiveCluster
-from shardkv.local.processes import Process
+from shardkv_ops.local.processes import Process
 
 
 def flip(path: Path, offset: int, count: int = 16) -> None:

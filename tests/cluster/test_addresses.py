@@ -9,7 +9,6 @@ import pytest
 
 from shardkv.client.core.transport.replica_selector import ReplicaSelector
 from shardkv.client.core.transport.router import STALE_SECONDS
-from shardkv.observe.collecting.overview import fetch_overview
 from shardkv.server.peers import PeerClient
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -18,6 +17,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move
 from shardkv.state.ownership import Ownership
 from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv_ops.observe.collecting.overview import fetch_overview
 from tests.doubles.dialling import Scripted, gone
 from tests.sim.environment.network import SimDialer
 from tests.sim.processes import CONTROLLER

@@ -10,9 +10,9 @@ import pytest
 
 from bench.live import Appenders, LiveCluster
 from shardkv.client import ShardClerk
-from shardkv.local.processes import Process
 from shardkv.raft.replica import ReplicaOptions
 from shardkv.wire.status import ReplicaStatus
+from shardkv_ops.local.processes import Process
 from tests.check.procedures import Procedure
 from tests.cluster.corrupted_replicas import (
     corrupt_table,

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from shardkv.backup.creation.create import Backup
 from shardkv.client import AsyncShardClerk
 from shardkv.client.core.operations import TRAFFIC_BY_CONSISTENCY
 from shardkv.client.core.transport.replica_selector import RTT_CHECK_SECONDS
-from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.raft.protocol.waits import RoundTrips
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.rpc.status import fetch_status
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_ops.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
 from tests.backup.in_memory import InMemory
 from tests.helpers.timing import seconds_of
 from tests.sim.environment.network import NetworkFaults, three_sites

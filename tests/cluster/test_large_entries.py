@@ -12,9 +12,9 @@ import pytest
 from shardkv import Synced
 from shardkv import shardkv_pb2 as pb
 from shardkv.kv_pb2_grpc import KVStub
-from shardkv.local.ports import free_port_base
-from shardkv.local.processes import HTTP_PROXY
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.local.processes import HTTP_PROXY
 
 pytestmark = pytest.mark.processes
 

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from bench.live import Appenders, LiveCluster, in_background
-from shardkv.local.processes import Process
+from shardkv_ops.local.processes import Process
 
 pytestmark = pytest.mark.processes
 

@@ -8,10 +8,6 @@ from unittest import mock
 
 import pytest
 
-from shardkv.observe.collecting.controller_view import ControllerView
-from shardkv.observe.collecting.levels import lagging_groups
-from shardkv.observe.diagnosing import levels
-from shardkv.process.cluster_wide import level_raiser
 from shardkv.raft.replica import voters
 from shardkv.server import feature_levels
 from shardkv.server.group import GroupServer
@@ -22,6 +18,10 @@ from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv import features
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.status import ReplicaStatus
+from shardkv_ops.observe.collecting.controller_view import ControllerView
+from shardkv_ops.observe.collecting.levels import lagging_groups
+from shardkv_ops.observe.diagnosing import levels
+from shardkv_ops.process.cluster_wide import level_raiser
 from tests.sim import loop
 from tests.sim import world as sim
 from tests.sim.backups.archiver import SlowMigrations
@@ -275,5 +275,5 @@ async def test_a_group_that_joins_again_is_among_those_whose_level_must_rise(wor
     world.network.partition([world.of(2)[0].address], [world.of(0)[0].address])
     await world.join(2)
     overview = await world.overview()
-    with mock.patch("shardkv.observe.collecting.levels.newest_level", return_value=LEVEL + 1):
+    with mock.patch("shardkv_ops.observe.collecting.levels.newest_level", return_value=LEVEL + 1):
         assert 2 in lagging_groups(overview)

@@ -9,7 +9,7 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv.client import ShardKVError
-from shardkv.local.processes import Process
+from shardkv_ops.local.processes import Process
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 KEYS = [bytes([n]).decode() + "/key" for n in range(0x21, 0x7E, 7)]

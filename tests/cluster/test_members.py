@@ -9,7 +9,7 @@ import pytest
 
 from bench.live import SHARDKV, Appenders, LiveCluster, attempt, free_port_base
 from shardkv.client import ShardClerk, ShardKVError
-from shardkv.process.secret_file import read_secrets
+from shardkv_ops.process.secret_file import read_secrets
 from tests.cluster.real_processes import joining, until_it_accepts
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]

@@ -5,10 +5,10 @@ from math import inf
 
 import pytest
 
-from shardkv.admin.errors import UNREACHABLE
 from shardkv.client import DeadlineExceeded
 from shardkv.wire.status import START_SECONDS
 from shardkv.wire.util.address import host_of
+from shardkv_ops.admin.errors import UNREACHABLE
 from tests.cluster.sharded_data import shards_of
 from tests.helpers.cases import cases
 from tests.majority.cells import Condition, Kind

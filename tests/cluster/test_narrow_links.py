@@ -7,12 +7,12 @@ from random import Random
 import pytest
 
 from shardkv import DeadlineExceeded, Unavailable
-from shardkv.backup.source import read_log
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.rpc.status import fetch_status
+from shardkv_addons.backup.source import read_log
 from tests.backup.restoring import everything, restore
 from tests.doubles.dialling import Scripted
 from tests.server.retained_changes import retain, synced_token

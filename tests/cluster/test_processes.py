@@ -30,9 +30,9 @@ from shardkv.client import (
     Unavailable,
     ValueTooLarge,
 )
-from shardkv.local.cluster import Cluster
 from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.rpc.stream import CALL, PROTOCOL_VERSION, RECORD, pack_hello
+from shardkv_ops.local.cluster import Cluster
 from tests.cluster.real_processes import serve
 from tests.helpers.refusals import assert_refused
 from tests.wire.raw_records import anonymous_hello

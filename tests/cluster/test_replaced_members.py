@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 
 from shardkv.client.core.transport.router import STALE_SECONDS
-from shardkv.process.directory import controller_addresses
 from shardkv.raft.monitoring.stall import STALL_SECONDS, StallDetector
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Follower
@@ -16,6 +15,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient
 from shardkv.wire.calls import ok_reply
+from shardkv_ops.process.directory import controller_addresses
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases
 from tests.sim.environment.network import SimDialer

@@ -10,10 +10,10 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv import Login, PermissionDenied, ShardClerk, Synced
-from shardkv.cli.main import main
 from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.cli.main import main
 from tests.cli.commands import forget
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
 

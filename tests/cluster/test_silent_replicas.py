@@ -11,11 +11,16 @@ import pytest
 
 from shardkv import ShardKVError
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.source import MAX_INDEX, PAGE_RETRIES, GroupView, SourceLost, read_log, wall_clocks
 from shardkv.client.core.transport.router import Router
-from shardkv.observe.collecting.backup_times import report_backup
-from shardkv.observe.collecting.consistency_check import (
+from shardkv.server.peers import PeerClient
+from shardkv.wire.calls import WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
+from shardkv.wire.kv import frames
+from shardkv.wire.rpc.attempts import SKIP_SECONDS
+from shardkv.wire.rpc.interface import Dialer
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.source import MAX_INDEX, PAGE_RETRIES, GroupView, SourceLost, read_log, wall_clocks
+from shardkv_ops.observe.collecting.backup_times import report_backup
+from shardkv_ops.observe.collecting.consistency_check import (
     SILENT_SECONDS,
     CheckNotStarted,
     DigestPolls,
@@ -24,12 +29,7 @@ from shardkv.observe.collecting.consistency_check import (
     poll_digests,
     start_check,
 )
-from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
-from shardkv.server.peers import PeerClient
-from shardkv.wire.calls import WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
-from shardkv.wire.kv import frames
-from shardkv.wire.rpc.attempts import SKIP_SECONDS
-from shardkv.wire.rpc.interface import Dialer
+from shardkv_ops.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import NEW, restore
 from tests.doubles import controller_double
@@ -173,7 +173,7 @@ async def seconds_of_restore_beside_a_frozen_replica(world: World) -> float:
 def without_layout():
     """Skip the steps of a restore that request the status or the time of every replica."""
     with patch.multiple(
-        "shardkv.backup.restoring.restore",
+        "shardkv_addons.backup.restoring.restore",
         lay_out=AsyncMock(),
         wait_for_freed_space=AsyncMock(),
         read_cluster_time=AsyncMock(return_value=1),

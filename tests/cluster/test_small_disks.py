@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.diagnosing.capacity import describe_shortage
-from shardkv.observe.diagnosing.diagnosis import notes, problems
-from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.wire.status import ReplicaStatus
+from shardkv_ops.observe.diagnosing.capacity import describe_shortage
+from shardkv_ops.observe.diagnosing.diagnosis import notes, problems
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world

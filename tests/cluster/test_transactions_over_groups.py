@@ -18,11 +18,11 @@ from shardkv.client.errors import (
     TransactionConflict,
 )
 from shardkv.gateway.idempotent import transact
-from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.server import transaction_recovery
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.frames import APPEND, FORBIDDEN, SETTLE, Status, overwrite_kinds
 from shardkv.wire.kv.transactions import Body, ResolveAction
+from shardkv_ops.observe.diagnosing.diagnosis import problems
 from tests.helpers.cases import cases
 from tests.sim import dead_groups
 from tests.sim.world import World, in_world

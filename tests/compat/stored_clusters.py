@@ -17,8 +17,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from shardkv.local.ports import LAST_PORT, reserve_ports
 from shardkv.testing import SHARDKV
+from shardkv_ops.local.ports import LAST_PORT, reserve_ports
 
 STORED = Path(__file__).with_name("stored")
 ONE_OF_EACH = ("--groups", "1", "--replicas", "1", "--controllers", "1")

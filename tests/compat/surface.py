@@ -32,9 +32,9 @@ import click
 from google.protobuf.descriptor import FieldDescriptor
 
 from shardkv import AsyncShardClerk, ShardClerk
-from shardkv.http.proxy import HttpProxy
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
+from shardkv_addons.http.proxy import HttpProxy
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import PACKAGES, ROOT
 
 LIST = Path(__file__).with_name("surface.txt")
@@ -97,7 +97,7 @@ def static() -> set[str]:
     """What the installed package shows without a cluster."""
     facts = [fact for path in MODULES for fact in _module(path)]
     facts += (fact for clerk in (ShardClerk, AsyncShardClerk) for fact in _returned_objects(clerk))
-    facts += _command(importlib.import_module("shardkv.cli.main").main, None, "shardkv")
+    facts += _command(importlib.import_module("shardkv_ops.cli.main").main, None, "shardkv")
     facts += (fact for path in PROTOBUF_MODULES for fact in _protobuf(path))
     shown = _variables([ROOT / "README.md", *ROOT.glob("docs/*.md")])
     facts += (f"environment {each}" for each in shown & _variables(_sources()))
@@ -216,7 +216,7 @@ def _proxy_routes() -> Iterator[str]:
 
 def _proxy_parameters() -> Iterator[str]:
     """The parameters and headers that the HTTP proxy's OpenAPI document declares."""
-    document = json.loads(files("shardkv.http").joinpath("openapi.json").read_bytes())
+    document = json.loads(files("shardkv_addons.http").joinpath("openapi.json").read_bytes())
     components = document["components"]["parameters"]
     by_reference = {f"#/components/parameters/{name}": each for name, each in components.items()}
     for path, operations in document["paths"].items():

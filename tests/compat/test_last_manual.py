@@ -13,7 +13,7 @@ from itertools import takewhile
 import click
 import pytest
 
-from shardkv.cli.main import main
+from shardkv_ops.cli.main import main
 from tests.check.shell_blocks import FENCE
 from tests.check.sources import ROOT
 from tests.compat.releases import LAST_RELEASE, code_of

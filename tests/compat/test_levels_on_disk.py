@@ -13,11 +13,6 @@ from typing import Any
 import pytest
 
 from bench.live import SHARDKV, LiveCluster, attempt, free_port_base
-from shardkv.process.directory import level_guard
-from shardkv.process.directory.identity import Identity
-from shardkv.process.directory.level_guard import LevelGuard, check_recorded_level
-from shardkv.process.file_names import IDENTITY
-from shardkv.process.serving.wiring import store_of
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import StorageError
 from shardkv.raft.machine import STAMP
@@ -26,6 +21,11 @@ from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.state import commands, layout
 from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv_ops.process.directory import level_guard
+from shardkv_ops.process.directory.identity import Identity
+from shardkv_ops.process.directory.level_guard import LevelGuard, check_recorded_level
+from shardkv_ops.process.file_names import IDENTITY
+from shardkv_ops.process.serving.wiring import store_of
 from tests.check.sources import ROOT
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
 from tests.doubles import replica_double

@@ -11,11 +11,11 @@ from threading import Event
 
 import pytest
 
-from shardkv.local.ports import free_port_base
 from shardkv.shardctrler.features import FLOOR as CONTROLLER_FLOOR
 from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
 from shardkv.testing import SHARDKV
 from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import ROOT
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
 from tests.harness import nursery
@@ -28,8 +28,8 @@ OLD_LEVELS = CONTROLLER_FLOOR, FLOOR
 NEW_LEVELS = CONTROLLER_LEVEL, LEVEL
 # With this `sitecustomize`, the hour before the rise is over at once.
 SHORT_HOUR = """
-from shardkv.observe.diagnosing import levels
-from shardkv.process.cluster_wide import level_raiser
+from shardkv_ops.observe.diagnosing import levels
+from shardkv_ops.process.cluster_wide import level_raiser
 levels.PROBATION_SECONDS = level_raiser.POLL_SECONDS = 1.0
 """
 # With this one, the last release founds a cluster at the levels that an upgraded one has.

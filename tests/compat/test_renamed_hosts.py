@@ -10,7 +10,7 @@ import pytest
 
 from bench.live import SHARDKV, attempt, free_port_base
 from shardkv import ShardClerk
-from shardkv.process.secret_file import fresh_secret, write_secrets
+from shardkv_ops.process.secret_file import fresh_secret, write_secrets
 from tests.check.sources import ROOT
 from tests.compat.releases import LAST_RELEASE, code_of
 

@@ -13,9 +13,9 @@ import pytest
 import redis
 
 from shardkv import Change, Operator, Reset, ShardClerk
-from shardkv.local.cluster import Cluster
-from shardkv.local.processes import REDIS_PROXY
-from shardkv.process.secret_file import read_secrets
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.processes import REDIS_PROXY
+from shardkv_ops.process.secret_file import read_secrets
 from tests.compat.stored_clusters import ONE_OF_EACH, as_bytes, attempt, expected, run, run_json, unpack, up
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("commit", ["16576f20", "1c20a91f"])]

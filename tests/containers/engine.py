@@ -56,7 +56,7 @@ class Engine(ExitStack):
                 (directory / name[1:]).mkdir()
         with suppress(FileNotFoundError):
             shutil.copy("/etc/ld.so.cache", self._etc)
-        for package in ("wire", "raft", "shardctrler", "shardkv", "client"):
+        for package in ("wire", "raft", "shardctrler", "shardkv", "shardkv_ops", "shardkv_addons", "client"):
             compileall.compile_dir(ROOT / package, quiet=1)  # The image has bytecode, and cannot write any.
         self.publish([])
         subprocess.run(["chmod", "-R", "a+rX", self._etc], check=True)

@@ -10,9 +10,9 @@ from graphlib import TopologicalSorter
 
 import pytest
 
-from shardkv.cli.main import main
-from shardkv.node.options import SupervisorOptions, ports_of
 from shardkv.testing import SHARDKV
+from shardkv_ops.cli.main import main
+from shardkv_ops.node.options import SupervisorOptions, ports_of
 from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from shardkv import __version__
-from shardkv.process.child import STOP_SECONDS
+from shardkv_ops.process.child import STOP_SECONDS
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces

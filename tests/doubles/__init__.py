@@ -7,7 +7,6 @@ from contextlib import contextmanager, nullcontext
 from types import MethodType, SimpleNamespace
 from unittest.mock import create_autospec
 
-from shardkv.admin.session import Session
 from shardkv.raft.node import DiskSpace
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space
@@ -16,6 +15,7 @@ from shardkv.raft.replica import Replica
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.interface import Dialer
+from shardkv_ops.admin.session import Session
 
 
 def double_of(real_class, **members):

@@ -15,13 +15,13 @@ import pytest
 from bench.live import LiveCluster
 from shardkv import shardkv_pb2 as pb
 from shardkv.kv_pb2_grpc import KVStub
-from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import AssertedLogin, NodeName, certificate_id
 from shardkv.wire.security.tls import Tls
+from shardkv_ops.process.certificates import Authority
 from tests.gateway.grpc_calls import SECONDS, trailers_of
 from tests.helpers.waiting import until
 

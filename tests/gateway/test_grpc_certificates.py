@@ -15,10 +15,10 @@ from cryptography import x509
 from bench.live import LiveCluster
 from shardkv import shardkv_pb2 as pb
 from shardkv.kv_pb2_grpc import KVStub
-from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 from shardkv.wire.security.auth import NodeName
+from shardkv_ops.process.certificates import Authority
 from tests.gateway.grpc_calls import SECONDS, trailers_of
 
 pytestmark = pytest.mark.processes

@@ -13,9 +13,9 @@ import grpc
 import pytest
 
 from bench.isolation import proxies_for_downloads
-from shardkv.process.certificates import Authority
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.security.auth import NodeName
+from shardkv_ops.process.certificates import Authority
 from tests.gateway.silent_proxy import SilentProxy
 from tests.wire.own_ca import new_ca, new_leaf, new_user, write_files
 

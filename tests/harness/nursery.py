@@ -17,7 +17,7 @@ import atexit
 import ctypes
 import fcntl
 import gc
-import importlib
+import importlib.util
 import inspect
 import marshal
 import os
@@ -36,7 +36,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-MODULE = "shardkv.cli.main"
+MODULE = "shardkv"
 OURS = ([sys.executable, "-m", MODULE], [sys.executable, "-P", "-m", MODULE])
 INTO = ["ip", "netns", "exec"]  # This and the name of a network namespace may precede a command.
 PADDING = 16 << 10  # The bytes reserved for a child's arguments, where `ps` and `Process.running` read them.
@@ -251,11 +251,17 @@ def _spawn_nursery(path: str | None) -> bytes:
 
 
 def _import_everything() -> None:
-    import shardkv.cli
-
-    for found in pkgutil.walk_packages(shardkv.cli.__path__, "shardkv.cli."):
+    importlib.import_module(f"{MODULE}.__main__")
+    # The last release has everything below `shardkv`. Delete in 0.20.
+    is_last_release = importlib.util.find_spec("shardkv.process") is not None
+    operations = "shardkv" if is_last_release else "shardkv_ops"
+    commands = importlib.import_module(f"{operations}.cli")
+    for found in pkgutil.walk_packages(commands.__path__, f"{operations}.cli."):
         importlib.import_module(found.name)
-    for name in ("shardkv.process.serving.run", "rocksdict", "uvloop", "obstore", "obstore.store"):
+    for location in importlib.import_module(f"{operations}.cli.command_table").COMMANDS.values():
+        if not is_last_release:
+            pkgutil.resolve_name(location)  # The commands of the add-ons lie elsewhere.
+    for name in (f"{operations}.process.serving.run", "rocksdict", "uvloop", "obstore", "obstore.store"):
         importlib.import_module(name)
     for name in ("x509", "hazmat.primitives.ciphers.aead", "hazmat.primitives.kdf.hkdf"):
         importlib.import_module(f"cryptography.{name}")  # Every server imports these when it first needs them.
@@ -388,7 +394,7 @@ def _set_up_child(request: dict[str, Any], files: list[int]) -> None:
     os.environ.clear()
     os.environ.update(request["environment"])
     arguments = request["arguments"]
-    sys.argv = [sys.modules[MODULE].__file__ or "", *arguments[arguments.index(MODULE) + 1 :]]
+    sys.argv = [sys.modules[f"{MODULE}.__main__"].__file__ or "", *arguments[arguments.index(MODULE) + 1 :]]
     sys.orig_argv = arguments
     _set_process_title(arguments)
     sys.stdout.reconfigure(line_buffering=os.isatty(1))  # type: ignore[union-attr]
@@ -436,7 +442,7 @@ if __name__ == "__main__":
         gc.freeze()  # A garbage collection would write to every object, and so copy all pages.
         _serve(entrance, int(sys.argv[2]), sys.argv[3])
     try:
-        sys.modules[MODULE].main()
+        sys.modules[f"{MODULE}.__main__"].main()
     except SystemExit as ending:
         if isinstance(ending.code, int):
             exit_statuses.append(ending.code)

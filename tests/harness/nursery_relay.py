@@ -12,7 +12,7 @@ import os
 import resource
 import sys
 
-COMMAND = [sys.executable, "-P", "-m", "shardkv.cli.main"]
+COMMAND = [sys.executable, "-P", "-m", "shardkv"]
 STREAMS = b"".join(number.to_bytes(4, sys.byteorder) for number in range(3))
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE)
 PID_FILE = os.environ.pop("NURSERY_PID_FILE", "")  # With this, the command is a service that outlives us.

@@ -150,7 +150,7 @@ IS_ISOLATED = f"""
 import os, pathlib
 from bench.command import Command
 from bench.isolation import proxies_for_downloads
-from shardkv.backup.stores.aws_config import find_region
+from shardkv_addons.backup.stores.aws_config import find_region
 
 def test_isolated():
     assert os.environ.keys().isdisjoint({CALLERS_VARIABLES})

@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV, ThrowawayCluster
+from shardkv_ops.local.ports import free_port_base
 
 
 def wait_until_listening(process: subprocess.Popen[str], port: int) -> None:

@@ -1,8 +1,8 @@
 import pytest
 
-from shardkv.local.ports import free_port_base
-from shardkv.local.processes import HTTP_PROXY
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.local.processes import HTTP_PROXY
 from tests.http.clients import Client
 
 

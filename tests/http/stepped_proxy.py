@@ -8,7 +8,7 @@ import threading
 import time
 from contextlib import contextmanager
 
-from shardkv.http.proxy import HttpProxy
+from shardkv_addons.http.proxy import HttpProxy
 
 STEP_SECONDS = 0.1  # The clock advances in such steps, so that periodic timers run at their usual intervals.
 ITERATIONS_PER_STEP = 10  # A timer's consequences may take several iterations of the event loop.

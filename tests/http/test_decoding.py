@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import GRPC_CODES, CallFailed
-from shardkv.http.errors import HTTP_STATUSES
-from shardkv.http.proto_json import from_json
-from shardkv.http.targets import Query, parse_number, percent_decode
+from shardkv_addons.http.errors import HTTP_STATUSES
+from shardkv_addons.http.proto_json import from_json
+from shardkv_addons.http.targets import Query, parse_number, percent_decode
 
 PIECES = [
     b"/",

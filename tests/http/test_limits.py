@@ -17,8 +17,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from shardkv.gateway import open_calls
-from shardkv.http import exchange
 from shardkv.testing import ThrowawayCluster
+from shardkv_addons.http import exchange
 from tests.helpers.waiting import until
 from tests.http import clients
 from tests.http.clients import CONNECT, Client, Reply, http_proxy

@@ -15,11 +15,11 @@ import psutil
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.http import connection, exchange
-from shardkv.http.proxy import HttpProxy
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.kv.transactions import MAX_KEYS
+from shardkv_addons.http import connection, exchange
+from shardkv_addons.http.proxy import HttpProxy
 from tests.access.call_matrix import ADMIN, ALLOWED, READER, WRITER
 from tests.helpers.waiting import eventually, until
 from tests.http.clients import CONNECT, ENVELOPE, METHODS, Client, ConnectClient, curl, http_proxy

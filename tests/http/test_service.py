@@ -10,11 +10,11 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.gateway.transactions import Transaction
-from shardkv.http.exchange import Exchange
-from shardkv.resp import read_budget
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.read_meter import READ_METER
+from shardkv_addons.http.exchange import Exchange
+from shardkv_addons.resp import read_budget
 from tests.neighbours.ways import Grpc, Http, Redis, RedisFailure
 from tests.neighbours.world import FAR, make_world
 from tests.sim import loop

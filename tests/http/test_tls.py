@@ -6,8 +6,8 @@ import ssl
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.cli.main import main
 from tests.helpers.waiting import until
 from tests.http.clients import curl, http_proxy
 

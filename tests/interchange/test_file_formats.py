@@ -14,14 +14,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from shardkv.client.core.requests import check_ttl
-from shardkv.interchange import json_records
-from shardkv.interchange.csv_records import as_csv, csv_header
-from shardkv.interchange.files import read_records
-from shardkv.interchange.json_records import as_json
-from shardkv.interchange.records import BadRecord, Columns, Report, dumped_ttl, from_base64
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.util import text_files
 from shardkv.wire.util.text_files import UnreadableText
+from shardkv_addons.load_dump import json_records
+from shardkv_addons.load_dump.csv_records import as_csv, csv_header
+from shardkv_addons.load_dump.files import read_records
+from shardkv_addons.load_dump.json_records import as_json
+from shardkv_addons.load_dump.records import BadRecord, Columns, Report, dumped_ttl, from_base64
 from tests.helpers.saved_files import FORMS, forms
 
 data = st.binary(min_size=1, max_size=9) | st.text("a1 ,;\"'\n\r\t\0é{=+-@", min_size=1, max_size=9).map(

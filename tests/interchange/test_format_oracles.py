@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
-from shardkv.interchange.csv_records import as_csv
-from shardkv.interchange.exact_json import parse, serialize
-from shardkv.interchange.files import read_records
-from shardkv.interchange.json_records import as_json
-from shardkv.interchange.records import Columns, to_base64
+from shardkv_addons.load_dump.csv_records import as_csv
+from shardkv_addons.load_dump.exact_json import parse, serialize
+from shardkv_addons.load_dump.files import read_records
+from shardkv_addons.load_dump.json_records import as_json
+from shardkv_addons.load_dump.records import Columns, to_base64
 
 CASES = 1000
 CHARACTERS = "aZ1é😀 ,\t\n\"'\\=-{}\x1f\x7f\u2028"

@@ -11,17 +11,17 @@ from unittest.mock import patch
 
 import pytest
 
-from shardkv.admin.data import load_dump
-from shardkv.admin.data.key_sample import MAX_KEYS, KeySample
-from shardkv.admin.data.load_dump import BatchLoader, Importer, LoadInput
-from shardkv.admin.errors import Failed
-from shardkv.cli.shared.progress import counting_keys
 from shardkv.client import PermissionDenied, ShardClerk, Unavailable
 from shardkv.client.core.runtime.waiting import LoopCall, Wakeup
-from shardkv.interchange import spool
-from shardkv.interchange.files import read_records
-from shardkv.interchange.records import Columns, Record, Report
 from shardkv.wire.kv.frames import Limits
+from shardkv_addons.load_dump import spool
+from shardkv_addons.load_dump import transfer as load_dump
+from shardkv_addons.load_dump.files import read_records
+from shardkv_addons.load_dump.records import Columns, Record, Report
+from shardkv_addons.load_dump.transfer import BatchLoader, Importer, LoadInput
+from shardkv_ops.admin.data.key_sample import MAX_KEYS, KeySample
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.cli.shared.progress import counting_keys
 from tests.doubles import double_of
 
 

@@ -15,13 +15,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.admin.data import load_dump
-from shardkv.cli.shared.progress import counting_keys
 from shardkv.client import Busy, DeadlineExceeded, Entry, OutOfSpace, ShardClerk
-from shardkv.interchange.files import read_records
-from shardkv.interchange.records import Report
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.kv.frames import Limits
+from shardkv_addons.load_dump import transfer as load_dump
+from shardkv_addons.load_dump.files import read_records
+from shardkv_addons.load_dump.records import Report
+from shardkv_ops.cli.shared.progress import counting_keys
 from tests.cli.commands import run
 
 

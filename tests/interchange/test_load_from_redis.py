@@ -10,13 +10,13 @@ import pytest
 import redis
 
 from shardkv.client import ShardClerk
-from shardkv.interchange.from_redis import RedisFailure, RedisSource
-from shardkv.interchange.records import Report
-from shardkv.process.certificates import Authority
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.security.auth import NodeName
+from shardkv_addons.load_dump.from_redis import RedisFailure, RedisSource
+from shardkv_addons.load_dump.records import Report
+from shardkv_ops.process.certificates import Authority
 from tests.cli.commands import run
 from tests.helpers.real_redis import free_port, redis_server
 from tests.wire.own_ca import new_ca, new_leaf, write_files

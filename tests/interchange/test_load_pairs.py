@@ -10,10 +10,10 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
-from shardkv.interchange.files import read_records
-from shardkv.interchange.records import BadRecord, Columns, Report
 from shardkv.testing import SHARDKV
+from shardkv_addons.load_dump.files import read_records
+from shardkv_addons.load_dump.records import BadRecord, Columns, Report
+from shardkv_ops.cli.main import main
 
 MAP, NO_HEADER = {"file_format": "map"}, {"has_header": False}
 

@@ -5,10 +5,10 @@ import json
 
 import pytest
 
-from shardkv.interchange import json_records
-from shardkv.interchange.files import read_records
-from shardkv.interchange.records import BadRecord, Columns, Report
 from shardkv.wire.util.text_files import UnreadableText
+from shardkv_addons.load_dump import json_records
+from shardkv_addons.load_dump.files import read_records
+from shardkv_addons.load_dump.records import BadRecord, Columns, Report
 
 BY_ID = Columns.whole_row("id")
 ROWS = [{"id": 1}, {"id": "two", "tags": ["a", {"b": None}]}, {"name": 'a,"b"\n', "id": 3.5, "at": {"x": 1}}]

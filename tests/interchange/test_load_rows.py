@@ -10,11 +10,11 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv import JSON
-from shardkv.cli.main import main
-from shardkv.interchange.files import read_records
-from shardkv.interchange.records import BadRecord, Columns, Report
-from shardkv.interchange.row_keys import RowKeys
 from shardkv.testing import SHARDKV
+from shardkv_addons.load_dump.files import read_records
+from shardkv_addons.load_dump.records import BadRecord, Columns, Report
+from shardkv_addons.load_dump.row_keys import RowKeys
+from shardkv_ops.cli.main import main
 from tests.cli.commands import run
 from tests.helpers.saved_files import FORMS, forms
 

@@ -9,9 +9,9 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from shardkv.interchange.files import read_records
-from shardkv.interchange.records import BadRecord, Columns, Report
 from shardkv.wire.util.text_files import UnreadableText
+from shardkv_addons.load_dump.files import read_records
+from shardkv_addons.load_dump.records import BadRecord, Columns, Report
 
 ADA = {"id": "7", "name": "Ada"}
 TABLE = "id,name\n7,Ada\n"

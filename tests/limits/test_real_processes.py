@@ -150,7 +150,7 @@ def test_a_replica_serves_all_allowed_connections_and_closes_one_for_a_further_o
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < open_files:
         pytest.skip(f"not applicable: this process may not open {open_files} files")
     limited = ["sh", "-c", f'ulimit -n {open_files}; exec "$@"', "sh", *testing.SHARDKV]
-    monkeypatch.setattr("shardkv.testing.cluster.SHARDKV", limited)
+    monkeypatch.setattr("shardkv_ops.testing.cluster.SHARDKV", limited)
 
     async def scenario(processes):
         (address,) = processes.cluster().addresses("group", 1)

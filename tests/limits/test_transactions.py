@@ -9,9 +9,9 @@ from shardkv import Change, Synced, TransactionConflict, TransactionTooLarge, Va
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.transactions import MAX_READ_BYTES
-from shardkv.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PART_KEYS, MAX_PARTS, MAX_RANGES_BYTES
+from shardkv_addons.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from tests.client.wide_cluster import begin_slow_move, key_in_each_shard
 from tests.gateway.grpc_world import HERE, THERE, Context, Write, failure, identity, leader, service_at
 from tests.limits.rows import above, below

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from shardkv.local.adoption import find_restarted, proxy_urls, sync_members
-from shardkv.local.cluster import Cluster
-from shardkv.local.processes import children
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.util.platform import find_processes
+from shardkv_ops.local.adoption import find_restarted, proxy_urls, sync_members
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.processes import children
 from tests.observe.statuses import overview_of
 
 
@@ -38,7 +38,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     a_process(tmp_path / "proc", 73, tmp_path, "get", "k")
     (tmp_path / "proc" / "self").mkdir()
     monkeypatch.setattr(
-        "shardkv.local.search.find_processes",
+        "shardkv_ops.local.search.find_processes",
         lambda word, pids, _: find_processes(word, pids, tmp_path / "proc"),
     )
     made = Cluster(tmp_path)

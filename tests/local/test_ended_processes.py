@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
-from shardkv.local.cluster import Cluster
-from shardkv.local.ports import check_free, free_port_base
-from shardkv.local.processes import Process
-from shardkv.local.supervision import ExitMonitor
+from shardkv_ops.cli.main import main
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.ports import check_free, free_port_base
+from shardkv_ops.local.processes import Process
+from shardkv_ops.local.supervision import ExitMonitor
 
 # When it is killed, its memory is released first, which takes a while, and its port last.
 LARGE = """
@@ -101,7 +101,7 @@ def test_a_cluster_whose_directory_is_gone_can_still_be_stopped(tmp_path: Path) 
 WAITING = """
 import os, signal
 from types import SimpleNamespace
-from shardkv.process.serving import run
+from shardkv_ops.process.serving import run
 run.free_bytes = lambda path: os.kill(os.getpid(), signal.SIGTERM) or 0
 run._wait_for_space(SimpleNamespace(reserve_bytes=8, data="."))
 """
@@ -116,7 +116,7 @@ def test_a_process_that_waits_for_disk_space_ends_by_its_own_handler() -> None:
 
 WITHOUT_MEMORY = """
 import sys
-from shardkv.cli.main import main
+from shardkv_ops.cli.main import main
 from shardkv.shardctrler.machine import ControllerMachine
 def apply(self, entries):
     raise MemoryError
@@ -151,6 +151,6 @@ def test_a_command_without_memory_says_what_needs_less(monkeypatch: pytest.Monke
     def scan(*_: object, **__: object) -> None:
         raise MemoryError
 
-    monkeypatch.setattr("shardkv.cli.data.keys.open_clerk", scan)
+    monkeypatch.setattr("shardkv_ops.cli.data.keys.open_clerk", scan)
     result = CliRunner().invoke(main, ["scan"])
     assert result.exit_code == 1 and "out of memory: give this command more" in result.stderr

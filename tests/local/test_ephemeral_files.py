@@ -6,12 +6,12 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin.local.local_lifecycle import Lifecycle
-from shardkv.cli.main import main
-from shardkv.local.cluster import Cluster
-from shardkv.local.ports import free_port_base
-from shardkv.local.supervision import ExitMonitor, delete_if_ephemeral
-from shardkv.process.directory.identity import Identity
+from shardkv_ops.admin.local.local_lifecycle import Lifecycle
+from shardkv_ops.cli.main import main
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.local.supervision import ExitMonitor, delete_if_ephemeral
+from shardkv_ops.process.directory.identity import Identity
 from tests.cli.commands import forget
 
 NOTICE = "began with --ephemeral"

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from shardkv.local.ports import check_free, free_port_base
+from shardkv_ops.local.ports import check_free, free_port_base
 
 
 def test_a_later_search_skips_ports_that_are_not_bound_yet() -> None:

@@ -9,16 +9,16 @@ from unittest.mock import AsyncMock, Mock
 import click
 import pytest
 
-from shardkv.admin.errors import Failed
-from shardkv.admin.local import local_lifecycle, startup
-from shardkv.admin.local.local_lifecycle import Lifecycle, NeedsRepair
-from shardkv.cli.run import up
-from shardkv.local.cluster import Cluster
-from shardkv.local.errors import ClusterError
-from shardkv.local.processes import Process
-from shardkv.process.file_names import IDENTITY
-from shardkv.process.secret_file import MANIFEST
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.admin.local import local_lifecycle, startup
+from shardkv_ops.admin.local.local_lifecycle import Lifecycle, NeedsRepair
+from shardkv_ops.cli.run import up
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.errors import ClusterError
+from shardkv_ops.local.processes import Process
+from shardkv_ops.process.file_names import IDENTITY
+from shardkv_ops.process.secret_file import MANIFEST
 
 NO_SUCH_PID = 1 << 30
 

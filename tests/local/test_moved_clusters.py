@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
-from shardkv.cli.shared import options
-from shardkv.local.cluster import Cluster
-from shardkv.local.ports import free_port_base
-from shardkv.local.processes import Process
-from shardkv.local.search import ServeProcess
-from shardkv.process.child import portable_environment
 from shardkv.testing import SHARDKV
 from shardkv.wire.util.platform import command_line
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared import options
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.local.processes import Process
+from shardkv_ops.local.search import ServeProcess
+from shardkv_ops.process.child import portable_environment
 from tests.check.sources import ROOT
 
 SMALL = ("--groups", "1", "--replicas", "1", "--controllers", "1")
@@ -131,7 +131,7 @@ def test_a_server_in_a_container_does_not_hold_our_address(tmp_path, monkeypatch
         controller.address = f"127.0.0.1:{port.getsockname()[1]}"
         arguments = ("serve", "--id", "1", "--peers", controller.address, "--data", "controller-0")
         server = ServeProcess(os.getpid(), arguments, str(tmp_path / "only in the container"))
-        monkeypatch.setattr("shardkv.local.cluster.find_serve_processes", lambda pids: [server])
+        monkeypatch.setattr("shardkv_ops.local.cluster.find_serve_processes", lambda pids: [server])
         assert cluster.find_foreign_server([controller]) is None
         port.listen()
         assert cluster.find_foreign_server([controller]) == server
@@ -180,14 +180,14 @@ def test_the_local_secret_is_only_for_the_local_cluster(tmp_path, monkeypatch, g
     """`user add` needs the login before it looks for the controllers. Nothing connects here."""
     stored_cluster(tmp_path / "data")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("shardkv.local.cluster.find_serve_processes", lambda pids: ())
+    monkeypatch.setattr("shardkv_ops.local.cluster.find_serve_processes", lambda pids: ())
     logins = []
 
     def record(token, login):
         logins.append(login)
         sys.exit(0)
 
-    monkeypatch.setattr("shardkv.cli.access.users.verifier_of", record)
+    monkeypatch.setattr("shardkv_ops.cli.access.users.verifier_of", record)
     if is_exported:
         monkeypatch.setenv("SHARDKV_CONTROLLERS", given)
     named = [] if is_exported else ["--controllers", given]

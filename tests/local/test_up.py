@@ -21,21 +21,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from bench.live import attempt, free_port_base
-from shardkv.admin.errors import Failed
-from shardkv.admin.local.local_lifecycle import Lifecycle
-from shardkv.admin.local.startup import reasons_to_keep, wait_ready
-from shardkv.cli.main import main
-from shardkv.cli.run.up import _attach_to, _StartDisplay
 from shardkv.client import ShardClerk, Unavailable
-from shardkv.local.adoption import sync_members
-from shardkv.local.cluster import Cluster
-from shardkv.local.errors import ClusterError
-from shardkv.local.lost_disks import has_lost_quorum, lost_replicas, repair_advice
-from shardkv.local.processes import Process
-from shardkv.local.start_lock import acquire_start_lock
-from shardkv.local.supervision import ExitMonitor
-from shardkv.observe.collecting.overview import Overview, fetch_overview
-from shardkv.process.certificates import Authority
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.testing import ThrowawayCluster
@@ -43,6 +29,20 @@ from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import NodeName
 from shardkv.wire.status import Members, ReplicaStatus
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.admin.local.local_lifecycle import Lifecycle
+from shardkv_ops.admin.local.startup import reasons_to_keep, wait_ready
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.run.up import _attach_to, _StartDisplay
+from shardkv_ops.local.adoption import sync_members
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.errors import ClusterError
+from shardkv_ops.local.lost_disks import has_lost_quorum, lost_replicas, repair_advice
+from shardkv_ops.local.processes import Process
+from shardkv_ops.local.start_lock import acquire_start_lock
+from shardkv_ops.local.supervision import ExitMonitor
+from shardkv_ops.observe.collecting.overview import Overview, fetch_overview
+from shardkv_ops.process.certificates import Authority
 from tests.harness import nursery
 from tests.helpers.live_files import contents
 from tests.wire.certificates import certified, certify, flags
@@ -128,7 +128,7 @@ def plan_only(directory: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> R
 
     monkeypatch.setattr(Cluster, "start_all", stop_here)
     # No process is started, so it does not matter if another program uses the planned ports.
-    monkeypatch.setattr("shardkv.local.supervision.check_free", lambda *_, **__: None)
+    monkeypatch.setattr("shardkv_ops.local.supervision.check_free", lambda *_, **__: None)
     return up(directory, *more)
 
 
@@ -176,7 +176,7 @@ def test_the_limit_of_processes_does_not_stop_a_cluster_that_is_within_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the default of --replicas, these groups would exceed the limit. But they have one replica each."""
-    monkeypatch.setattr("shardkv.admin.local.local_plan.MAX_PROCESSES", 4)
+    monkeypatch.setattr("shardkv_ops.admin.local.local_plan.MAX_PROCESSES", 4)
     directory = existing_cluster(tmp_path / "data", groups=2).directory
     assert len(planned(directory, monkeypatch)) == 3
     assert len(planned(directory, monkeypatch, "--groups", "3", "--replicas", "1", "--port", "0")) == 4
@@ -390,8 +390,8 @@ def test_a_cluster_with_data_keeps_running_if_it_cannot_serve_everything(
     monkeypatch.setattr(Cluster, "start_all", lambda cluster: list(cluster.members))
     monkeypatch.setattr(Cluster, "stop", lambda _, processes: stopped.extend(processes))
     monkeypatch.setattr(Lifecycle, "_wait_and_verify", no_put)
-    monkeypatch.setattr("shardkv.admin.local.local_lifecycle.lost_replicas", lambda cluster: [])
-    monkeypatch.setattr("shardkv.admin.local.startup.lost_groups", lambda cluster: [])
+    monkeypatch.setattr("shardkv_ops.admin.local.local_lifecycle.lost_replicas", lambda cluster: [])
+    monkeypatch.setattr("shardkv_ops.admin.local.startup.lost_groups", lambda cluster: [])
     result = up(cluster.directory, "--detach")
     assert result.exit_code == 1 and "the first put failed" in result.stderr
     assert ("The processes go on" in result.stderr, len(stopped)) == ((True, 0) if has_data else (False, 2))
@@ -417,8 +417,8 @@ def test_a_new_group_that_has_joined_keeps_running_if_the_start_fails(
     monkeypatch.setattr(Cluster, "start_all", lambda cluster: list(cluster.members))
     monkeypatch.setattr(Cluster, "stop", lambda _, processes: stopped.extend(processes))
     monkeypatch.setattr(Lifecycle, "_wait_and_verify", never_serves)
-    monkeypatch.setattr("shardkv.admin.local.local_lifecycle.lost_replicas", lambda cluster: [])
-    monkeypatch.setattr("shardkv.admin.local.startup.lost_groups", lambda cluster: [])
+    monkeypatch.setattr("shardkv_ops.admin.local.local_lifecycle.lost_replicas", lambda cluster: [])
+    monkeypatch.setattr("shardkv_ops.admin.local.startup.lost_groups", lambda cluster: [])
     result = up(cluster.directory, "--detach")
     is_reported = "group 3 may have shards by now, and goes on" in result.stderr
     assert (result.exit_code, is_reported) == (1, not is_first)
@@ -451,7 +451,7 @@ def test_a_new_group_counts_as_joined_if_the_reply_to_its_join_is_lost(
         async def admin(self, request: object, timeout: float) -> int:
             raise ControllerUnavailable("no controller replied")
 
-    monkeypatch.setattr("shardkv.cli.run.up.with_session", lambda run, **_: asyncio.run(run(Losing())))
+    monkeypatch.setattr("shardkv_ops.cli.run.up.with_session", lambda run, **_: asyncio.run(run(Losing())))
     let_in = set[int]()
     with pytest.raises(ControllerUnavailable):
         wait_for(cluster, let_in)
@@ -470,7 +470,7 @@ def test_up_joins_a_group_that_the_map_does_not_know_only_if_it_can_run(
     session = AsyncMock()
     session.controller.query.return_value = Config()
     session.controller.incarnations.return_value = set()
-    monkeypatch.setattr("shardkv.admin.local.startup.wait_until_served", AsyncMock(return_value=True))
+    monkeypatch.setattr("shardkv_ops.admin.local.startup.wait_until_served", AsyncMock(return_value=True))
     asyncio.run(wait_ready(session, cluster, [], lambda: False, set(), Mock(), AsyncMock()))
     assert session.controller.admin.called == joins
 
@@ -586,9 +586,9 @@ def test_up_does_not_wait_for_a_group_that_has_lost_the_disks_of_its_majority(
         async def overview(self, with_sizes=True) -> Overview:
             return await fetch_overview(self, self, cluster.addresses("controller", 0), 1.0)  # type: ignore[arg-type]
 
-    monkeypatch.setattr("shardkv.cli.run.up.with_session", lambda run, **_: asyncio.run(run(Half())))
-    monkeypatch.setattr("shardkv.admin.local.startup._check_quorums", lambda *_: None)
-    monkeypatch.setattr("shardkv.admin.local.startup.READY_TIMEOUT_SECONDS", 5.0)
+    monkeypatch.setattr("shardkv_ops.cli.run.up.with_session", lambda run, **_: asyncio.run(run(Half())))
+    monkeypatch.setattr("shardkv_ops.admin.local.startup._check_quorums", lambda *_: None)
+    monkeypatch.setattr("shardkv_ops.admin.local.startup.READY_TIMEOUT_SECONDS", 5.0)
     with pytest.raises(Failed, match=r"it has no majority: .*shardkv recover") as raised:
         wait_for(cluster, set())
     assert ("group 1" in str(raised.value)) == (gid == 1)
@@ -610,7 +610,7 @@ def test_without_the_servers_packages_nothing_is_written(
 ) -> None:
     """With only the extra `cli`, the processes would exit at once."""
     monkeypatch.setattr(
-        "shardkv.admin.local.local_plan.find_spec", lambda name: None if name == "rocksdict" else name
+        "shardkv_ops.admin.local.local_plan.find_spec", lambda name: None if name == "rocksdict" else name
     )
     result = up(tmp_path / "data", "--port", "0")
     assert isinstance(result.exception, ModuleNotFoundError) and result.exception.name == "rocksdict"
@@ -637,7 +637,7 @@ def test_a_web_page_without_its_package_is_reported_before_anything_is_written(
 ) -> None:
     directory = tmp_path / "data"
     monkeypatch.setattr(
-        "shardkv.admin.local.local_plan.find_spec", lambda name: None if name == "aiohttp" else name
+        "shardkv_ops.admin.local.local_plan.find_spec", lambda name: None if name == "aiohttp" else name
     )
     result = up(directory, "--web-port", "7700", "--port", "0")
     assert result.exit_code == 1 and "'.[web]'" in result.stderr
@@ -769,7 +769,7 @@ def test_half_of_the_disks_are_no_majority(
 ) -> None:
     addresses = [f"127.0.0.1:{port}" for port in range(replicas)]
     monkeypatch.setattr(
-        "shardkv.local.lost_disks.lost_replicas",
+        "shardkv_ops.local.lost_disks.lost_replicas",
         lambda _: [SimpleNamespace(address=each) for each in addresses[:lost]],
     )
     voters = {str(number): address for number, address in enumerate(addresses)}

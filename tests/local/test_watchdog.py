@@ -9,15 +9,15 @@ from contextlib import contextmanager, suppress
 import psutil
 import pytest
 
-from shardkv.local.cluster import Cluster
-from shardkv.local.watchdog import Watchdog
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.watchdog import Watchdog
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 
 BUSY_TEST = """
 import gc, os, signal, subprocess, sys, threading
-from shardkv.local.ports import free_port_base
+from shardkv_ops.local.ports import free_port_base
 from shardkv.testing import SHARDKV, ThrowawayCluster
 
 cluster = ThrowawayCluster(redis_port=free_port_base(1))

@@ -11,8 +11,8 @@ from unittest import mock
 
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
 from shardkv.client import ShardClerk
+from shardkv_ops.cli.main import main
 from tests.cli.commands import forget
 from tests.helpers.waiting import until
 from tests.majority.cells import Condition, Kind

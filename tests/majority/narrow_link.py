@@ -87,7 +87,7 @@ def narrow_link(hosts: Iterable[str], ports: range) -> Iterator[None]:
 
 
 if __name__ == "__main__":
-    from shardkv.cli.main import main
+    from shardkv_ops.cli.main import main
 
     with _detour():
         main()

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import psutil
 
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
 from shardkv.wire.security.tls import POLL_SECONDS, Tls
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import ROOT
 from tests.majority.cells import Condition
 from tests.majority.cluster import Cluster, CommandFailed

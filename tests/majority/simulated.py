@@ -87,10 +87,10 @@ class SimulatedCluster(Cluster):
             "shardkv.client.core.runtime.waiting.Wakeup.block": block,
             "shardkv.client._sync.driver._background": self._loop,
             "shardkv.client._sync.driver.TcpDialer": dialer,
-            "shardkv.cli.shared.session.TcpDialer": dialer,
+            "shardkv_ops.cli.shared.session.TcpDialer": dialer,
             "shardkv.client.coordination.leases.boot_time": self._loop.time,
             "shardkv.wire.util.platform.boot_time": self._loop.time,
-            "shardkv.cli.run.init.secrets": mock.Mock(token_hex=lambda _: CLUSTER),
+            "shardkv_ops.cli.run.init.secrets": mock.Mock(token_hex=lambda _: CLUSTER),
             "shardkv.client.watches.feeds.Feed.is_orphaned": False,  # The loop stops between two waits.
             "asyncio.to_thread": without_thread,
             "time.monotonic": self._loop.time,
@@ -101,7 +101,7 @@ class SimulatedCluster(Cluster):
             "time.sleep": lambda seconds: self.wait(asyncio.sleep(seconds)),
             "random._urandom": rng.randbytes,
             "random.Random.__init__": lambda new, x=None: seed(new, rng.random() if x is None else x),
-            "shardkv.cli.backups.restore_options.start_cleaner": nullcontext,  # It would be a real process.
+            "shardkv_addons.backup.cli.restore_options.start_cleaner": nullcontext,  # It would be a real process.
         }
         for name, replacement in replacements.items():
             self.stack.enter_context(mock.patch(name, replacement))

@@ -5,17 +5,17 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.errors import Failed
-from shardkv.admin.members.founding import POLL_SECONDS, retry_while_starting
-from shardkv.admin.session import Session
-from shardkv.cli.operate.check import _explain_disagreement
-from shardkv.node.founding import CannotFound, NodeUnreachable
-from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
-from shardkv.process.cluster_wide.secret_renewal import UNREACHABLE_SECONDS, renew
 from shardkv.state.digests import Digest
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
 from shardkv.wire.status import leader_among
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.admin.members.founding import POLL_SECONDS, retry_while_starting
+from shardkv_ops.admin.session import Session
+from shardkv_ops.cli.operate.check import _explain_disagreement
+from shardkv_ops.node.founding import CannotFound, NodeUnreachable
+from shardkv_ops.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
+from shardkv_ops.process.cluster_wide.secret_renewal import UNREACHABLE_SECONDS, renew
 from tests.majority.cells import Condition, Kind
 from tests.majority.cluster import CommandFailed
 from tests.majority.simulated import SimulatedNodes

@@ -17,8 +17,8 @@ import yaml
 from packaging.requirements import Requirement
 
 from bench.live import SHARDKV, LiveCluster, free_port_base
-from shardkv.cli.main import main
-from shardkv.cli.shared import options as cli_options
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared import options as cli_options
 from tests.helpers.refusals import assert_refused
 
 ROOT = Path(__file__).parents[2]

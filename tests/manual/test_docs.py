@@ -16,8 +16,8 @@ from click.testing import CliRunner
 
 import shardkv
 import shardkv.testing
-from shardkv.cli.main import main
 from shardkv.state.ownership import TRANSITIONS
+from shardkv_ops.cli.main import main
 from tests.check.sources import sources
 from tests.sim.soaks.run_soaks import SOAKS
 

@@ -4,7 +4,6 @@ import re
 
 import click
 
-from shardkv.cli.main import main
 from shardkv.client.core.clerk_core import MAX_OUTSTANDING
 from shardkv.client.core.commit.part_sizes import MAX_UNSPLIT_BYTES
 from shardkv.client.core.requests import MAX_OUTSTANDING_PER_CALL
@@ -14,9 +13,6 @@ from shardkv.gateway.batch import MAX_OPERATIONS
 from shardkv.gateway.dispatch import OPTIONS as DISPATCH_OPTIONS
 from shardkv.gateway.open_calls import LIMITS as CALL_LIMITS
 from shardkv.gateway.transactions import MAX_READ_BYTES
-from shardkv.http.connection import HttpLimits
-from shardkv.resp.session import MAX_WATCHED
-from shardkv.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.server.snapshots.options import SnapshotOptions
 from shardkv.shardctrler.access.accounts import MAX_PREFIXES, MAX_USERS
 from shardkv.shardctrler.admin_requests import MAX_ACCOUNTS_BYTES
@@ -34,6 +30,10 @@ from shardkv.wire.kv.transactions import (
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 from shardkv.wire.rpc import stream
 from shardkv.wire.rpc.acceptor import AcceptorOptions
+from shardkv_addons.http.connection import HttpLimits
+from shardkv_addons.resp.session import MAX_WATCHED
+from shardkv_addons.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
+from shardkv_ops.cli.main import main
 from tests.check.sources import ROOT
 
 # The code has sizes in bytes, and times in milliseconds.

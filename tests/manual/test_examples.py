@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from shardkv import ShardClerk
-from shardkv.local.ports import free_port_base
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import MANUAL, ROOT
 from tests.helpers.redis_proxy import redis_proxy, wait_until_listening
 from tests.helpers.waiting import until

@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from shardkv.local.cluster import Cluster
+from shardkv_ops.local.cluster import Cluster
 from tests.check.shell_blocks import open_shell, shell_blocks
 from tests.check.sources import MANUAL
 from tests.sim.nodes.node_world import with_nodes

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from shardkv.local.cluster import Cluster
+from shardkv_ops.local.cluster import Cluster
 from tests.check.procedures import Procedure
 from tests.check.shell_blocks import open_shell, shell_blocks
 from tests.helpers.waiting import until

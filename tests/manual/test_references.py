@@ -14,8 +14,8 @@ from prometheus_client import generate_latest
 
 from docs.reference.metrics import Metric, declared_metrics
 from shardkv.access.audit import BURST, AuditLog
-from shardkv.http.metrics import ProxyMetrics
 from shardkv.wire.security.auth import Origin
+from shardkv_addons.http.metrics import ProxyMetrics
 from tests.check.sources import sources
 
 ROOT = Path(__file__).parents[2]

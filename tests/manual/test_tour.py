@@ -55,7 +55,17 @@ def test_the_patch_of_a_chapter_applies(chapter) -> None:
 @each_chapter
 def test_the_simulator_finds_the_planted_bug_and_passes_without_it(chapter, tmp_path) -> None:
     (planting,) = PLANTING.finditer(chapter.read_text())
-    for folder in ("wire", "raft", "shardctrler", "client", "shardkv", "bench", "tests"):
+    for folder in (
+        "wire",
+        "raft",
+        "shardctrler",
+        "client",
+        "shardkv",
+        "shardkv_ops",
+        "shardkv_addons",
+        "bench",
+        "tests",
+    ):
         shutil.copytree(ROOT / folder, tmp_path / folder, symlinks=True)
 
     def apply_patch(*options: str) -> None:

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from shardkv import ShardClerk
-from shardkv.local.cluster import Cluster
-from shardkv.local.ports import free_port_base
+from shardkv_ops.local.cluster import Cluster
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import MANUAL
 
 pytestmark = pytest.mark.processes

@@ -2,13 +2,13 @@
 
 import pytest
 
-from shardkv.backup.archiving.roster import Roster
 from shardkv.client.core.clerk_core import ClerkCore
 from shardkv.raft import compaction
 from shardkv.server.migration.service import MigrationService
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Ownership
+from shardkv_addons.backup.archiving.roster import Roster
 
 
 def a_quiet_log_is_never_compacted(patch: pytest.MonkeyPatch) -> None:

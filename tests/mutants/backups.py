@@ -2,18 +2,18 @@
 
 import pytest
 
-from shardkv.backup.archiving.admission import Admission
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.archiving.roster import Member, Roster, Stage
-from shardkv.backup.archiving.watermarks import Watermarks
-from shardkv.backup.history import entry_times
-from shardkv.backup.history.entry_times import EntryTimes
-from shardkv.backup.history.log_samples import LogSamples
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring import restore
-from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.raft.compaction import LogCompactor
 from shardkv.raft.quiet_groups.log_aging import last_aged_index
+from shardkv_addons.backup.archiving.admission import Admission
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.archiving.roster import Member, Roster, Stage
+from shardkv_addons.backup.archiving.watermarks import Watermarks
+from shardkv_addons.backup.history import entry_times
+from shardkv_addons.backup.history.entry_times import EntryTimes
+from shardkv_addons.backup.history.log_samples import LogSamples
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring import restore
+from shardkv_addons.backup.restoring.rebuilt_group import RebuiltGroup
 
 
 def entries_are_dated_by_wall_clocks(patch: pytest.MonkeyPatch) -> None:

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process.directory import identity
-from shardkv.process.directory.identity import Identity
 from shardkv.raft import disk, replica
 from shardkv.raft.catch_up.snapshot import SnapshotSink, _IncomingSnapshot
 from shardkv.raft.disk import RealDirectory
@@ -24,6 +22,8 @@ from shardkv.storage import checkpoint
 from shardkv.storage.checkpoint import CheckpointSource
 from shardkv.storage.database import RocksOptions, open_database, rocks_options
 from shardkv.storage.tables import Throttle, no_throttle, read_applied
+from shardkv_ops.process.directory import identity
+from shardkv_ops.process.directory.identity import Identity
 
 
 def received_blocks_are_not_verified(patch: pytest.MonkeyPatch) -> None:

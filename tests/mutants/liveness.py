@@ -7,7 +7,6 @@ import pytest
 from shardkv.client.core.transport import replica_selector, router
 from shardkv.client.core.transport.batcher import LoadBatcher
 from shardkv.client.core.transport.router import Router
-from shardkv.observe.diagnosing import availability
 from shardkv.raft.compaction import LogCompactor
 from shardkv.raft.protocol.allowance import FullDiskAllowance
 from shardkv.raft.relay.dialer import RelayingDialer
@@ -16,6 +15,7 @@ from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.locating.previous_owners import PreviousOwners
 from shardkv.shardctrler.locating.redirects import RedirectGuard
 from shardkv.state.ownership import Ownership
+from shardkv_ops.observe.diagnosing import availability
 
 
 def a_reply_without_a_leader_counts_as_a_working_group(patch: pytest.MonkeyPatch) -> None:

@@ -4,12 +4,12 @@ import pytest
 
 from shardkv.access.peer_users import PeerUsers
 from shardkv.client.core.transport.replica_selector import ExcludedReplicas
-from shardkv.process.serving import user_sources
 from shardkv.raft.monitoring.stall import StallDetector
 from shardkv.raft.protocol.membership import MembershipHistory
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.long_polls import LongPolls
 from shardkv.shardctrler.server import ControllerServer
+from shardkv_ops.process.serving import user_sources
 
 
 def the_copy_of_the_users_has_its_own_list_of_controllers(patch: pytest.MonkeyPatch) -> None:

@@ -16,11 +16,11 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.cli.main import main
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import ShardKVError
 from shardkv.kv_pb2_grpc import KVStub
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.cli.main import main
 from tests.helpers.redis_proxy import redis_proxy
 from tests.http.clients import http_proxy
 

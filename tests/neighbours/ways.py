@@ -8,7 +8,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.client.errors import ShardKVError
 from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.open_calls import OpenCalls
-from shardkv.http.clerk import HttpClerk
+from shardkv_addons.http.clerk import HttpClerk
 from tests.gateway.grpc_world import Context, FrontEnd, RpcFailure, service_at
 from tests.neighbours.world import TIMEOUT
 from tests.resp.simulated import SimulatedProxy

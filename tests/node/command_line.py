@@ -3,8 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
 from shardkv.wire.security.tls import Tls
+from shardkv_ops.cli.main import main
 from tests.cli.commands import forget
 
 
@@ -12,7 +12,7 @@ from tests.cli.commands import forget
 def elsewhere(tmp_path, monkeypatch):
     """This applies to all tests of a module that imports it."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("shardkv.cli.run.node.configure", lambda *_: None)
+    monkeypatch.setattr("shardkv_ops.cli.run.node.configure", lambda *_: None)
 
 
 def run(line):

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import psutil
 
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
+from shardkv_ops.local.ports import free_port_base
 from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.processes import PORTS, PORTS_PER_SLOT, has_exited

@@ -10,17 +10,17 @@ from unittest import mock
 
 import pytest
 
-from shardkv.node import agent as agents
-from shardkv.node.abandonment import INVITATION, NOTICE_CALLS, QUESTION, Channel, fingerprint
-from shardkv.node.agent import NodeAgent
-from shardkv.process.directory import recovered_members
-from shardkv.process.file_names import ABANDONED, NODE_FILE, RECOVERED_MEMBERS
 from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.protocol.membership import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS, REINSTATED
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.security.secrets import Secrets
+from shardkv_ops.node import agent as agents
+from shardkv_ops.node.abandonment import INVITATION, NOTICE_CALLS, QUESTION, Channel, fingerprint
+from shardkv_ops.node.agent import NodeAgent
+from shardkv_ops.process.directory import recovered_members
+from shardkv_ops.process.file_names import ABANDONED, NODE_FILE, RECOVERED_MEMBERS
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.network import SimDialer, SimNetwork
@@ -421,7 +421,7 @@ async def test_an_operator_reinstates_a_replica_while_its_node_runs(scene, survi
 async def test_a_node_says_once_that_its_orders_overrule_the_file_reinstated(scene, first, *_):
     await scene.start(1)
     first.agent.replicas[0].state = pb.Assignment.KEPT
-    with mock.patch("shardkv.node.abandonment.log") as log:
+    with mock.patch("shardkv_ops.node.abandonment.log") as log:
         await asyncio.sleep(10)
         log.error.assert_not_called()
         first.files[REINSTATED] = b""

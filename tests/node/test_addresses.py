@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.local.ports import free_port_base
-from shardkv.node import addresses, supervisor
-from shardkv.node.data_directory import DataDirectory
-from shardkv.node.options import SupervisorOptions
-from shardkv.process.directory.identity import CannotStart
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.node import addresses, supervisor
+from shardkv_ops.node.data_directory import DataDirectory
+from shardkv_ops.node.options import SupervisorOptions
+from shardkv_ops.process.directory.identity import CannotStart
 
 OWN = {"0.0.0.0", "127.0.0.1", "127.0.1.1", "10.0.0.1", "10.0.0.9"}  # The machine can bind these.
 

@@ -6,13 +6,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.local.ports import free_port_base
-from shardkv.node.machine import RealMachine
-from shardkv.node.options import SupervisorOptions
-from shardkv.process.directory.identity import Identity
-from shardkv.process.file_names import IDENTITY
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import directory_name
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.node.machine import RealMachine
+from shardkv_ops.node.options import SupervisorOptions
+from shardkv_ops.process.directory.identity import Identity
+from shardkv_ops.process.file_names import IDENTITY
 
 pytestmark = pytest.mark.processes
 

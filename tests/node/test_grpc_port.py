@@ -18,17 +18,17 @@ import pytest
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.cli.operate import probe
 from shardkv.kv_pb2_grpc import KVStub
-from shardkv.local.ports import free_port_base
-from shardkv.node.grpc_port import GrpcPort
-from shardkv.process.secret_file import fresh_secret
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 from shardkv.testing import SHARDKV
 from shardkv.wire.rpc.handoff import HandoffReceiver
 from shardkv.wire.rpc.listener import is_grpc
 from shardkv.wire.util.platform import raise_open_file_limit
+from shardkv_ops.cli.operate import probe
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.node.grpc_port import GrpcPort
+from shardkv_ops.process.secret_file import fresh_secret
 from tests.gateway.grpc_example import counted, install_node_client
 from tests.helpers.waiting import until
 from tests.node.command_line import run

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import AsyncShardClerk, ClusterReplaced, Operator, ShardClerk, ShardKVError, Tls
-from shardkv.process.secret_file import fresh_secret
+from shardkv_ops.process.secret_file import fresh_secret
 from tests.compat.releases import LAST_RELEASE, code_of
 from tests.helpers.waiting import until
 from tests.node.command_line import run

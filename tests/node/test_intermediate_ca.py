@@ -16,8 +16,8 @@ from kombu.exceptions import OperationalError
 from shardkv import ShardClerk, ShardKVError
 from shardkv import shardkv_pb2 as pb
 from shardkv.kv_pb2_grpc import KVStub
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
+from shardkv_ops.local.ports import free_port_base
 from tests.cli.commands import forget
 from tests.helpers.refusals import assert_refused
 from tests.helpers.waiting import until

@@ -12,12 +12,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shardkv.local.ports import free_port_base
-from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.process.secret_file import fresh_secret
 from tests.cli.json_fields import NEEDS_NODES, described, fields
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
 from tests.harness.nursery import REAL_POPEN

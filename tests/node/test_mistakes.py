@@ -13,16 +13,16 @@ import pytest
 from click.testing import CliRunner
 from cryptography import x509
 
-from shardkv.cli.main import main
-from shardkv.local.ports import free_port_base
-from shardkv.node import machine
-from shardkv.node.agent import MAGIC, NODE_FILE, VERSION
-from shardkv.node.checks import claim_ports
-from shardkv.node.options import SupervisorOptions, cgroup_limits, metrics_address, ports_of, slots_for
-from shardkv.observe.diagnosing.node_summary import placement_problems
-from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv_ops.cli.main import main
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.node import machine
+from shardkv_ops.node.agent import MAGIC, NODE_FILE, VERSION
+from shardkv_ops.node.checks import claim_ports
+from shardkv_ops.node.options import SupervisorOptions, cgroup_limits, metrics_address, ports_of, slots_for
+from shardkv_ops.observe.diagnosing.node_summary import placement_problems
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
 from tests.cli.commands import CLOSED_ADDRESS, forget
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
@@ -32,7 +32,7 @@ from tests.sim.world import in_world
 @pytest.fixture(autouse=True)
 def elsewhere(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("shardkv.cli.run.node.configure", lambda *_: None)
+    monkeypatch.setattr("shardkv_ops.cli.run.node.configure", lambda *_: None)
 
 
 def run(line):
@@ -135,8 +135,8 @@ def test_the_cache_follows_the_memory_of_a_slot(options, cgroup_mib, ulimit_mib,
     async def supervise(options, on_ready):
         started.append(options)
 
-    monkeypatch.setattr("shardkv.cli.run.node.supervise", supervise)
-    monkeypatch.setattr("shardkv.node.options.cgroup_limits", lambda: (math.inf, cgroup_mib * 2**20))
+    monkeypatch.setattr("shardkv_ops.cli.run.node.supervise", supervise)
+    monkeypatch.setattr("shardkv_ops.node.options.cgroup_limits", lambda: (math.inf, cgroup_mib * 2**20))
     monkeypatch.setattr(os, "sysconf", machine_of_16_gib.get)
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (ulimit_mib << 20 or resource.RLIM_INFINITY,) * 2)
     Path("node.toml").write_text("cache-mb = 7")

@@ -12,9 +12,9 @@ from subprocess import PIPE
 import pytest
 import redis
 
-from shardkv.local.ports import free_port_base
-from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.process.secret_file import fresh_secret
 from tests.harness import nursery
 from tests.helpers.waiting import until
 from tests.node.processes import PORTS, kill_with_children

@@ -5,15 +5,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from shardkv.node.abandonment import INVITATION, QUESTION
-from shardkv.node.notice_port import (
-    ALPN_NOTICES,
-    MAX_BYTES_PER_STREAM,
-    MAX_CALLS_PER_STREAM,
-    SUPERVISOR,
-    NoticeDialer,
-    NoticePort,
-)
 from shardkv.wire.calls import Code, ConnectionBroken, Unreachable, ok_reply
 from shardkv.wire.rpc.dialer import Connection, TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator
@@ -21,6 +12,15 @@ from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES
 from shardkv.wire.security.auth import Member, certificate_id
 from shardkv.wire.security.tls import TlsFiles
+from shardkv_ops.node.abandonment import INVITATION, QUESTION
+from shardkv_ops.node.notice_port import (
+    ALPN_NOTICES,
+    MAX_BYTES_PER_STREAM,
+    MAX_CALLS_PER_STREAM,
+    SUPERVISOR,
+    NoticeDialer,
+    NoticePort,
+)
 from tests.wire.own_ca import new_ca, new_leaf, revocation_list, write_files
 from tests.wire.streams import run_scenario
 

@@ -11,8 +11,8 @@ import pytest
 
 from shardkv import ShardClerk, ShardKVError
 from shardkv.client.internal_driver import dialer_of
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
+from shardkv_ops.local.ports import free_port_base
 from tests.helpers.waiting import until
 from tests.node.command_line import assert_fails, elsewhere, files, run, succeed, tls  # noqa: F401
 from tests.node.processes import (

@@ -8,22 +8,22 @@ from unittest import mock
 
 import pytest
 
-from shardkv.node.machine import RealMachine
-from shardkv.node.options import SupervisorOptions
-from shardkv.process.directory.pauses import (
+from shardkv.raft.disk import RealDirectory
+from shardkv.raft.errors import CorruptState, DirectoryInUse
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.state import directory_name
+from shardkv_ops.node.machine import RealMachine
+from shardkv_ops.node.options import SupervisorOptions
+from shardkv_ops.process.directory.pauses import (
     PAUSE_POLL_SECONDS,
     DirectoryLock,
     between_pauses,
     has_pausing_node,
     is_pause_requested,
 )
-from shardkv.process.options import ProcessOptions
-from shardkv.process.serving import run
-from shardkv.process.serving.run import _open_directory, record_corruption_when_space_is_free
-from shardkv.raft.disk import RealDirectory
-from shardkv.raft.errors import CorruptState, DirectoryInUse
-from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.state import directory_name
+from shardkv_ops.process.options import ProcessOptions
+from shardkv_ops.process.serving import run
+from shardkv_ops.process.serving.run import _open_directory, record_corruption_when_space_is_free
 from tests.sim import loop
 
 REPLICA = pb.Assignment(gid=1, replica=4)

@@ -12,10 +12,10 @@ import grpc
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.cli.operate import probe
 from shardkv.kv_pb2_grpc import KVStub
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
+from shardkv_ops.cli.operate import probe
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import ROOT
 from tests.helpers.refusals import assert_refused
 from tests.helpers.waiting import until

@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV
+from shardkv_ops.local.ports import free_port_base
 from tests.helpers.waiting import until
 from tests.node.command_line import assert_fails, run
 from tests.node.processes import PORTS
@@ -28,8 +28,8 @@ AS_OWNER = f"""
 # This is `recover`, but it freezes once it has changed its first directory.
 FREEZING_RECOVER = """
 import os, signal
-from shardkv.admin.members import recovery
-from shardkv.cli.main import main
+from shardkv_ops.admin.members import recovery
+from shardkv_ops.cli.main import main
 change = recovery._make_only_voter
 async def change_and_freeze(*arguments):
     await change(*arguments)
@@ -124,7 +124,7 @@ def test_recover_works_beside_a_node_and_survives_interruptions(tmp_path, monkey
         assert owners_of_files(group.parent) == {OWNER}
 
         # A new interpreter shows whether anything is imported late, when only OWNER's files are readable.
-        command = [sys.executable, "-c", "from shardkv.cli.main import main; main()", *recover.split()]
+        command = [sys.executable, "-c", "from shardkv_ops.cli.main import main; main()", *recover.split()]
         assert subprocess.check_output(command, text=True, timeout=60).count("is the only voter") == 2
         until(lambda: nodes.run("admin rebuild-map --yes").exit_code == 0)
         assert nodes.run("get key").stdout == "kept"

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.node import systemd
+from shardkv_ops.node import systemd
 from tests.cli.commands import forget
 from tests.node.command_line import run
 from tests.wire.own_ca import new_ca, new_leaf, revocation_list, write_files

@@ -11,11 +11,11 @@ from unittest import mock
 import pytest
 
 from shardkv.access.audit import AuditLog
-from shardkv.node import retired_logs
-from shardkv.node.machine import RealMachine
-from shardkv.node.options import SupervisorOptions
-from shardkv.node.retired_logs import MIN_FILE_BYTES, retire, trim_retired, without_repetitions
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv_ops.node import retired_logs
+from shardkv_ops.node.machine import RealMachine
+from shardkv_ops.node.options import SupervisorOptions
+from shardkv_ops.node.retired_logs import MIN_FILE_BYTES, retire, trim_retired, without_repetitions
 from tests.helpers.audit_search import lines_with_serial
 from tests.helpers.waiting import eventually
 
@@ -140,7 +140,7 @@ def test_the_evidence_is_found_after_a_crash_at_any_step_and_a_repetition_comple
 
 def test_a_full_disk_delays_the_bound_but_neither_the_deletion_nor_loses_a_log(machine, tmp_path, monkeypatch):
     monkeypatch.setattr(trim_retired, "__defaults__", (2 * MIN_FILE_BYTES,))
-    monkeypatch.setattr("shardkv.node.machine.SURVEY_SECONDS", 0.001)
+    monkeypatch.setattr("shardkv_ops.node.machine.SURVEY_SECONDS", 0.001)
     asyncio.run(machine._trim_retired_logs())  # A node does this when it starts.
     replica_directory(tmp_path)
     with mock.patch("os.pwrite", side_effect=OSError(errno.ENOSPC, "full")):

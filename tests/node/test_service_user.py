@@ -11,9 +11,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.local.ports import free_port_base
-from shardkv.node import service_user, systemd
-from shardkv.process.directory.identity import CannotStart
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.node import service_user, systemd
+from shardkv_ops.process.directory.identity import CannotStart
 from tests.cli.commands import forget
 from tests.node.command_line import elsewhere, run  # noqa: F401
 from tests.node.processes import PORTS
@@ -139,7 +139,7 @@ class Installation:
         monkeypatch.setattr(systemd, "_ensure_user", lambda home: pwd.getpwuid(os.getuid()))
         monkeypatch.setattr(systemd, "_run", mock.Mock())
         monkeypatch.setattr(systemd, "check_join", mock.AsyncMock())
-        monkeypatch.setattr("shardkv.cli.backups.archive.with_session", lambda work: None)
+        monkeypatch.setattr("shardkv_addons.backup.cli.archive.with_session", lambda work: None)
         monkeypatch.setattr(systemd, "ETC", top)
         monkeypatch.setattr(systemd, "NODE", systemd.Service("node"))
         monkeypatch.setattr(sys, "executable", str(top / "home/python"))

@@ -8,15 +8,15 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from shardkv.access.accounts import ACCOUNTS, AccountsFollower
-from shardkv.local.ports import free_port_base
-from shardkv.node import systemd, tls_installation
-from shardkv.process.directory.identity import open_data
-from shardkv.process.file_names import NODE_FILE
 from shardkv.shardctrler import nodes_pb2, shardctrler_pb2
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.security.auth import certificate_id
 from shardkv.wire.security.tls import summarize
 from shardkv.wire.status import NodeReport
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.node import systemd, tls_installation
+from shardkv_ops.process.directory.identity import open_data
+from shardkv_ops.process.file_names import NODE_FILE
 from tests.cli.commands import forget
 from tests.node.command_line import run
 from tests.node.processes import PORTS
@@ -51,8 +51,8 @@ def install(tmp_path, monkeypatch):
 @pytest.fixture
 def data(tmp_path, monkeypatch):
     """The directory of a node that has run before."""
-    monkeypatch.setattr("shardkv.node.checks.decode_node_file", lambda _: nodes_pb2.NodeFile())
-    monkeypatch.setattr("shardkv.node.checks.check_address", lambda *_: None)
+    monkeypatch.setattr("shardkv_ops.node.checks.decode_node_file", lambda _: nodes_pb2.NodeFile())
+    monkeypatch.setattr("shardkv_ops.node.checks.check_address", lambda *_: None)
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / NODE_FILE).touch()
     return tmp_path / "data"

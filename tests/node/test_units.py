@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.node import systemd
+from shardkv_ops.node import systemd
 
 needs_systemd = pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="it needs systemd-analyze")
 

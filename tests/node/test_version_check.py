@@ -9,15 +9,15 @@ from unittest import mock
 
 import pytest
 
-from shardkv.process.directory.identity import CannotStart, Identity
-from shardkv.process.file_names import IDENTITY
-from shardkv.process.options import ProcessOptions
-from shardkv.process.serving import version_check
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ReplicaStatus
+from shardkv_ops.process.directory.identity import CannotStart, Identity
+from shardkv_ops.process.file_names import IDENTITY
+from shardkv_ops.process.options import ProcessOptions
+from shardkv_ops.process.serving import version_check
 from tests.doubles import dialer_double
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time

@@ -3,8 +3,6 @@
 from collections import Counter
 from random import Random
 
-from shardkv.observe.collecting.controller_view import ControllerView
-from shardkv.observe.collecting.overview import fetch_overview
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
@@ -15,6 +13,8 @@ from shardkv.wire.calls import BRIEF, Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import Members, NodeReport, ReplicaStatus, ShardStatus
 from shardkv.wire.util.address import host_of
+from shardkv_ops.observe.collecting.controller_view import ControllerView
+from shardkv_ops.observe.collecting.overview import fetch_overview
 from tests.sim import loop
 
 

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-from shardkv.observe.collecting.overview import Overview
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import ReplicaStatus, Statuses
 from shardkv.wire.util.document import Json
+from shardkv_ops.observe.collecting.overview import Overview
 
 Documents = Mapping[str, Json | None]
 CONFIG = Config.of(

@@ -11,8 +11,8 @@ from string import Template
 import pytest
 import yaml
 
-from shardkv.observe.exporting.metrics import replica_metrics
 from shardkv.raft.machine import STATE_FILE
+from shardkv_ops.observe.exporting.metrics import replica_metrics
 from tests.sim.world import World, in_world
 
 ALERTS = Path(__file__).parents[2] / "deploy/alerts.yml"

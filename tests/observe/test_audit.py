@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.access.audit import BURST, KEPT_FILES, KNOWN_USE_SECONDS, MAX_TEXT, AuditLog, describe
-from shardkv.observe.exporting import log_output
-from shardkv.observe.exporting.log_output import JsonFormatter, TextFormatter, _RateLimitedQueueHandler
 from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv_ops.observe.exporting import log_output
+from shardkv_ops.observe.exporting.log_output import JsonFormatter, TextFormatter, _RateLimitedQueueHandler
 from tests.observe.audit_files import lines
 
 
@@ -275,7 +275,7 @@ def test_a_flood_of_one_line_is_counted_and_hides_no_other(
 MOVED = """
 import logging, os, sys, time
 from pathlib import Path
-from shardkv.observe.exporting.log_output import configure
+from shardkv_ops.observe.exporting.log_output import configure
 
 path, kept, last = map(Path, sys.argv[1:])
 configure("text", "INFO", path)

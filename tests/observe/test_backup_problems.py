@@ -6,20 +6,20 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from shardkv.observe.collecting.backup_times import (
-    FILE,
-    MAX_AHEAD_MS,
-    BackupTimes,
-    announcing_periods,
-    forget_archiver,
-)
-from shardkv.observe.symptoms.backup_problems import backup_age_seconds, backup_problems
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.text import format_duration, format_time
+from shardkv_ops.observe.collecting.backup_times import (
+    FILE,
+    MAX_AHEAD_MS,
+    BackupTimes,
+    announcing_periods,
+    forget_archiver,
+)
+from shardkv_ops.observe.symptoms.backup_problems import backup_age_seconds, backup_problems
 from tests.sim.environment.virtual_time import in_virtual_time
 
 START, YEAR = 1_800_000_000, 365 * 86_400

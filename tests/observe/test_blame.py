@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.collecting import overview as collecting
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.diagnosis import diagnose_controllers
-from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
-from shardkv.observe.symptoms.replica_problems import ProblemKind
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import USERS_NOT_LOADED, WRONG_LOGIN, Code, Rejection
 from shardkv.wire.status import ReplicaStatus
+from shardkv_ops.observe.collecting import overview as collecting
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.diagnosis import diagnose_controllers
+from shardkv_ops.observe.symptoms.login_problems import LOGIN_ADVICE
+from shardkv_ops.observe.symptoms.replica_problems import ProblemKind
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 

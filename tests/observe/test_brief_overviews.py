@@ -6,19 +6,19 @@ import json
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from shardkv.cli.operate.status_table import _shards_cell, _size_cell
-from shardkv.observe.collecting.group_load import LoadTracker
-from shardkv.observe.diagnosing.diagnosis import headline, notes, problems
-from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import Change, Split
-from shardkv.web.document import encode_steps, page_json
-from shardkv.web.history import History, HistoryOptions
-from shardkv.web.server import Page
 from shardkv.wire.calls import BRIEF
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import BalancerStatus, ShardStatus
 from shardkv.wire.util.steps import ITEMS_PER_STEP, run_at_once
+from shardkv_addons.web.document import encode_steps, page_json
+from shardkv_addons.web.history import History, HistoryOptions
+from shardkv_addons.web.server import Page
+from shardkv_ops.cli.operate.status_table import _shards_cell, _size_cell
+from shardkv_ops.observe.collecting.group_load import LoadTracker
+from shardkv_ops.observe.diagnosing.diagnosis import headline, notes, problems
+from shardkv_ops.observe.diagnosing.verdict import health_json
 from tests.observe.large_cluster import LargeCluster
 from tests.observe.user_views import filter_for_user
 from tests.sim import loop
@@ -26,7 +26,7 @@ from tests.sim import loop
 
 @pytest.fixture(autouse=True)
 def few_listed_shards(monkeypatch):
-    monkeypatch.setattr("shardkv.observe.collecting.overview.MAX_LISTED_SHARDS", 20)
+    monkeypatch.setattr("shardkv_ops.observe.collecting.overview.MAX_LISTED_SHARDS", 20)
 
 
 def change_shard(**fields):
@@ -185,8 +185,8 @@ def test_the_reads_of_a_shard_are_unknown_if_a_replica_stops_replying_after_the_
 
 @pytest.mark.parametrize(("path", "seconds"), [("/api/summary", 1.5), ("/api/cluster", 5.0)])
 def test_a_costly_document_is_cached_for_longer(monkeypatch, path, seconds):
-    monkeypatch.setattr("shardkv.web.server.CACHE_REPLICAS", 3)
-    monkeypatch.setattr("shardkv.web.server.CACHE_SHARDS", 3)
+    monkeypatch.setattr("shardkv_addons.web.server.CACHE_REPLICAS", 3)
+    monkeypatch.setattr("shardkv_addons.web.server.CACHE_SHARDS", 3)
 
     async def main():
         get = browser_of(LargeCluster(3, 30))

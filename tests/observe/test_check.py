@@ -13,7 +13,12 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv import shardkv_pb2 as pb
-from shardkv.observe.collecting.consistency_check import (
+from shardkv.raft.sessions import SessionEntry
+from shardkv.shardctrler.shard_map import Config
+from shardkv.state import layout
+from shardkv.storage.rocks import RocksEngine
+from shardkv.wire.calls import Code, parse_reply, reject
+from shardkv_ops.observe.collecting.consistency_check import (
     CheckNotStarted,
     GroupCheck,
     StartedCheck,
@@ -21,11 +26,6 @@ from shardkv.observe.collecting.consistency_check import (
     check_group,
     poll_digests,
 )
-from shardkv.raft.sessions import SessionEntry
-from shardkv.shardctrler.shard_map import Config
-from shardkv.state import layout
-from shardkv.storage.rocks import RocksEngine
-from shardkv.wire.calls import Code, parse_reply, reject
 from tests.doubles.dialling import Scripted
 from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults

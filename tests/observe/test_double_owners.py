@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.observe.collecting.double_owners import APPLY_SECONDS, add_double_owners
-from shardkv.observe.diagnosing.diagnosis import problems
-from shardkv.observe.exporting.metrics import problem_metrics
 from shardkv.shardctrler import server
-from shardkv.web.document import page_json
 from shardkv.wire.status import ShardStatus
+from shardkv_addons.web.document import page_json
+from shardkv_ops.observe.collecting.double_owners import APPLY_SECONDS, add_double_owners
+from shardkv_ops.observe.diagnosing.diagnosis import problems
+from shardkv_ops.observe.exporting.metrics import problem_metrics
 from tests.check.procedures import Procedure
 from tests.gateway.grpc_world import FrontEnd, service_at
 from tests.observe.large_cluster import LargeCluster

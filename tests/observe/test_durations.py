@@ -2,8 +2,8 @@
 
 from prometheus_client import CollectorRegistry, Histogram
 
-from shardkv.observe.exporting.metrics import Metrics
 from shardkv.wire.calls import BUCKETS
+from shardkv_ops.observe.exporting.metrics import Metrics
 
 SECONDS = (0.0, BUCKETS[0], 1.5 * BUCKETS[0], BUCKETS[-1], 2 * BUCKETS[-1])
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.collecting.group_statuses import GRACE_SECONDS, gather_members, gather_statuses
 from shardkv.wire.status import Members, ReplicaStatus
+from shardkv_ops.observe.collecting.group_statuses import GRACE_SECONDS, gather_members, gather_statuses
 from tests.sim import loop
 
 MEMBERS = Members(voters={"1": "a:1", "2": "b:1", "3": "c:1"})

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from shardkv.local.ports import free_port_base
-from shardkv.observe.exporting.http import http_response, serve_http
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.observe.exporting.http import http_response, serve_http
 
 
 def page(text):

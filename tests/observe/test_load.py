@@ -23,11 +23,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bench.live import SHARDKV, LiveCluster
-from shardkv.benchmark.driver import LoadPlan, Recorder, Schedule, clear, drive
-from shardkv.benchmark.leftovers import key_pattern
-from shardkv.benchmark.results import FRACTION_BITS, INTERVAL_SECONDS, Histogram, Interval, RunResults
-from shardkv.benchmark.workers import Job, run
-from shardkv.benchmark.workload import (
+from shardkv_addons.benchmark.driver import LoadPlan, Recorder, Schedule, clear, drive
+from shardkv_addons.benchmark.leftovers import key_pattern
+from shardkv_addons.benchmark.results import FRACTION_BITS, INTERVAL_SECONDS, Histogram, Interval, RunResults
+from shardkv_addons.benchmark.workers import Job, run
+from shardkv_addons.benchmark.workload import (
     INSERT,
     KINDS,
     MAX_INSERT_OFFSET,
@@ -41,7 +41,7 @@ from shardkv.benchmark.workload import (
     bench_key,
     parse_mix,
 )
-from shardkv.cli.main import main
+from shardkv_ops.cli.main import main
 from tests.helpers.refusals import assert_refused
 from tests.helpers.waiting import until
 
@@ -374,7 +374,7 @@ def test_a_load_ends_when_the_cluster_has_gone_and_reports_that_keys_are_left(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Letting 50,000 operations fail one by one would take hours."""
-    monkeypatch.setattr("shardkv.benchmark.workers.ELECTION_SECONDS", 0.5)
+    monkeypatch.setattr("shardkv_addons.benchmark.workers.ELECTION_SECONDS", 0.5)
     kept: dict[str, socket.socket] = {}
 
     def keep_closed(address: str) -> None:
@@ -399,7 +399,7 @@ def test_a_load_ends_when_the_cluster_has_gone_and_reports_that_keys_are_left(
                     os.kill(process.pid, signal.SIGKILL)
                 keep_closed(process.address)
 
-        monkeypatch.setattr("shardkv.cli.measure.bench.LiveView.interval", kill)
+        monkeypatch.setattr("shardkv_addons.benchmark.cli.bench.LiveView.interval", kill)
         where = ("--controllers", ",".join(cluster.controllers), "--timeout", "0.5")
         result = CliRunner().invoke(main, ["bench", *where, "--ops", "1000000000", "--processes", "2"])
     assert result.exit_code == 3 and "no operation has succeeded for" in result.stderr, result.output

@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from shardkv.observe.exporting.log_output import MAX_LOG_BYTES
-from shardkv.process.child import spawn
+from shardkv_ops.observe.exporting.log_output import MAX_LOG_BYTES
+from shardkv_ops.process.child import spawn
 
 SERVER = """
 from pathlib import Path
-from shardkv.observe.exporting.log_output import configure
+from shardkv_ops.observe.exporting.log_output import configure
 configure("text", "INFO", Path("log"))
 import logging
 logging.getLogger("shardkv").warning("first")
@@ -18,8 +18,8 @@ logging.getLogger("shardkv").warning("second")
 """
 PROXY = """
 import os, sys
-from shardkv.cli.run.serve import serve
-from shardkv.proxy import run
+from shardkv_ops.cli.run.serve import serve
+from shardkv_addons.proxy import run
 from tests.helpers.waiting import until
 run.run_proxy = lambda *arguments, **options: None
 serve.main(["{}", "--controllers", "127.0.0.1:1"], standalone_mode=False)

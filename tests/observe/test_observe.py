@@ -24,24 +24,24 @@ from rich.console import Console
 from bench.live import SHARDKV, LiveCluster, free_port_base, in_background
 from shardkv import kv_pb2_grpc as kv_grpc
 from shardkv import shardkv_pb2 as pb
-from shardkv.cli.operate.top import Screen
 from shardkv.client import ShardClerk
-from shardkv.observe.collecting.group_load import Load, LoadTracker
-from shardkv.observe.collecting.overview import Overview, wait_until_served
-from shardkv.observe.diagnosing.diagnosis import (
+from shardkv.shardctrler.nodes_pb2 import NodeList
+from shardkv.shardctrler.shard_map import Config, Group, Shard
+from shardkv.wire.calls import BUCKETS, USERS_NOT_LOADED, Code, HandshakeFailed, ok_reply, reject
+from shardkv.wire.rpc.status import fetch_status
+from shardkv_ops.cli.operate.top import Screen
+from shardkv_ops.observe.collecting.group_load import Load, LoadTracker
+from shardkv_ops.observe.collecting.overview import Overview, wait_until_served
+from shardkv_ops.observe.diagnosing.diagnosis import (
     balancer_notes,
     problems,
     restore_problems,
     status_json,
     unserved_reasons,
 )
-from shardkv.observe.diagnosing.migrations import describe_migrations
-from shardkv.observe.exporting.metrics import node_metrics
-from shardkv.observe.symptoms.replica_problems import ProblemKind
-from shardkv.shardctrler.nodes_pb2 import NodeList
-from shardkv.shardctrler.shard_map import Config, Group, Shard
-from shardkv.wire.calls import BUCKETS, USERS_NOT_LOADED, Code, HandshakeFailed, ok_reply, reject
-from shardkv.wire.rpc.status import fetch_status
+from shardkv_ops.observe.diagnosing.migrations import describe_migrations
+from shardkv_ops.observe.exporting.metrics import node_metrics
+from shardkv_ops.observe.symptoms.replica_problems import ProblemKind
 from tests.check.sources import ROOT
 from tests.doubles.dialling import Scripted
 from tests.observe.scraping import scrape

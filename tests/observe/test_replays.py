@@ -2,9 +2,9 @@
 
 import pytest
 
-from shardkv.observe.symptoms.replica_problems import replica_notes, replica_problems
-from shardkv.observe.symptoms.slow_parts import slow_problems
 from shardkv.wire.status import PaceStatus, ReplicaStatus
+from shardkv_ops.observe.symptoms.replica_problems import replica_notes, replica_problems
+from shardkv_ops.observe.symptoms.slow_parts import slow_problems
 
 
 @pytest.mark.parametrize(

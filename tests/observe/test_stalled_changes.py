@@ -2,10 +2,10 @@
 
 import pytest
 
-from shardkv.observe.diagnosing.availability import count_available, unavailable_shards
-from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
-from shardkv.observe.diagnosing.ownership import ownership_problems
 from shardkv.wire.util.steps import run_at_once
+from shardkv_ops.observe.diagnosing.availability import count_available, unavailable_shards
+from shardkv_ops.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
+from shardkv_ops.observe.diagnosing.ownership import ownership_problems
 from tests.observe.statuses import parsed
 from tests.observe.two_groups import cluster, leader, row
 

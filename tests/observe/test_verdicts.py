@@ -7,15 +7,6 @@ from unittest import mock
 import pytest
 from rich.console import Console
 
-from shardkv.cli.operate.top import Screen
-from shardkv.node.supervisor import _NodeAccess
-from shardkv.observe.collecting import node_reports, outage
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.diagnosis import problems
-from shardkv.observe.diagnosing.node_summary import node_problems
-from shardkv.observe.diagnosing.verdict import health_json
-from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
-from shardkv.process.cluster_wide.problem_metrics import MIN_INTERVAL_SECONDS, ProblemExporter
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -27,6 +18,15 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
+from shardkv_ops.cli.operate.top import Screen
+from shardkv_ops.node.supervisor import _NodeAccess
+from shardkv_ops.observe.collecting import node_reports, outage
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.diagnosis import problems
+from shardkv_ops.observe.diagnosing.node_summary import node_problems
+from shardkv_ops.observe.diagnosing.verdict import health_json
+from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
+from shardkv_ops.process.cluster_wide.problem_metrics import MIN_INTERVAL_SECONDS, ProblemExporter
 from tests.doubles import replica_double
 from tests.observe.statuses import cluster
 from tests.sim.environment.network import SimDialer

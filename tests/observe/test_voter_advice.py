@@ -2,13 +2,13 @@
 
 import pytest
 
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.node_advice import MAY_REPAIR, missing_voters, planner_text, voter_problems
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import Members, ReplicaStatus
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.node_advice import MAY_REPAIR, missing_voters, planner_text, voter_problems
 
 
 def led_by_a(voters, outgoing=""):

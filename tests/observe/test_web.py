@@ -24,20 +24,20 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import WebDriverWait
 
 from bench.live import SHARDKV, LiveCluster, free_port_base, in_background
-from shardkv.observe.collecting.group_load import LoadTracker
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.heat import HeatMap
 from shardkv.shardctrler.balance.loads import ShardLoad
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
-from shardkv.web import server
-from shardkv.web.assets import bundle
-from shardkv.web.document import page_json
-from shardkv.web.history import Point
-from shardkv.web.server import MAX_CONNECTIONS, heat_routes
 from shardkv.wire.status import NodeReport
+from shardkv_addons.web import server
+from shardkv_addons.web.assets import bundle
+from shardkv_addons.web.document import page_json
+from shardkv_addons.web.history import Point
+from shardkv_addons.web.server import MAX_CONNECTIONS, heat_routes
+from shardkv_ops.observe.collecting.group_load import LoadTracker
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.diagnosis import problems
 from tests.helpers.waiting import until
 from tests.observe.browser import in_a_browser, open_browser, text_of
 from tests.observe.large_cluster import LargeCluster

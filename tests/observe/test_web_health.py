@@ -8,21 +8,21 @@ from typing import Any
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
-from shardkv.observe.collecting.group_load import LoadTracker
-from shardkv.observe.collecting.overview import Overview, fetch_overview
-from shardkv.observe.diagnosing.node_summary import node_rows
-from shardkv.observe.diagnosing.verdict import is_map_known
-from shardkv.observe.exporting.metrics import problem_metrics
-from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import NodeList, NodeStatus
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import Config
-from shardkv.web import server
-from shardkv.web.assets import bundle
-from shardkv.web.document import page_json
-from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.status import NodeReport
+from shardkv_addons.web import server
+from shardkv_addons.web.assets import bundle
+from shardkv_addons.web.document import page_json
+from shardkv_addons.web.history import History, HistoryOptions
+from shardkv_ops.observe.collecting.group_load import LoadTracker
+from shardkv_ops.observe.collecting.overview import Overview, fetch_overview
+from shardkv_ops.observe.diagnosing.node_summary import node_rows
+from shardkv_ops.observe.diagnosing.verdict import is_map_known
+from shardkv_ops.observe.exporting.metrics import problem_metrics
+from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
 from tests.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of
 from tests.observe.user_views import filter_for_user
 from tests.sim.world import in_world

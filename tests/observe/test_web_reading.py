@@ -10,16 +10,16 @@ from selenium.webdriver import Keys
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.select import Select
 
-from shardkv.observe.collecting.group_load import Load, LoadTracker
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Group, Shard
-from shardkv.web.assets import bundle
-from shardkv.web.document import page_json
-from shardkv.web.history import Point
-from shardkv.web.server import heat_json
 from shardkv.wire.status import BalancerStatus
 from shardkv.wire.util.key_text import unescape_key
+from shardkv_addons.web.assets import bundle
+from shardkv_addons.web.document import page_json
+from shardkv_addons.web.history import Point
+from shardkv_addons.web.server import heat_json
+from shardkv_ops.observe.collecting.group_load import Load, LoadTracker
 from tests.helpers.waiting import until
 from tests.observe.browser import in_a_browser, open_browser, shard_table, text_of
 from tests.observe.large_cluster import LargeCluster

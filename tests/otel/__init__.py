@@ -1,1 +1,1 @@
-"""Tests of the OpenTelemetry tracing in `shardkv/otel/`."""
+"""Tests of the OpenTelemetry tracing in `shardkv_addons/otel/`."""

@@ -14,7 +14,7 @@ import shardkv
 from shardkv import AsyncShardClerk, ShardClerk
 from shardkv.client.watches.feeds import Feed
 from shardkv.otel import ShardKVInstrumentor
-from shardkv.otel.methods import rows
+from shardkv_addons.otel.methods import rows
 from tests.client.both_clerks import both_clerks, done
 
 pytestmark = pytest.mark.versions
@@ -41,7 +41,7 @@ def test_each_public_method_is_traced_or_listed_as_untraced():
     block_ends = {(shardkv.Transaction, "commit"), (shardkv.AsyncTransaction, "commit")}
     cached_properties = {(shardkv.Job, "payload"), (shardkv.BuriedJob, "payload")}
     listed = Counter((cls, name) for cls, name, _ in rows())
-    assert set(listed) == (public - cached_properties) | block_ends, "update shardkv/otel/methods.py"
+    assert set(listed) == (public - cached_properties) | block_ends, "update shardkv_addons/otel/methods.py"
     assert set(listed.values()) == {1}
 
 

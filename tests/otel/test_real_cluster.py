@@ -13,7 +13,7 @@ import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from shardkv import AsyncShardClerk
-from shardkv.otel.methods import Traced, rows
+from shardkv_addons.otel.methods import Traced, rows
 from tests.check.shell_blocks import shell_blocks
 from tests.client.both_clerks import done
 from tests.helpers.clerk_methods import END, KEY, KEYS, METHODS, PREFIX, START, VALUE, result_of

@@ -32,8 +32,8 @@ from shardkv import (
 )
 from shardkv.client._sync import driver
 from shardkv.otel import ShardKVInstrumentor
-from shardkv.otel.calls import Call
-from shardkv.otel.wrappers import _iterate_async
+from shardkv_addons.otel.calls import Call
+from shardkv_addons.otel.wrappers import _iterate_async
 from tests.client.both_clerks import both_clerks, done, run_with_async_clerk
 from tests.client.one_group import DONE, LOST, OneGroup
 from tests.helpers.clerk_methods import result_of
@@ -138,7 +138,7 @@ def test_the_message_of_an_error_reaches_only_a_span_of_the_application_that_it_
     assert [span.name for span in traces.take() if "secret" in span.to_json()] == ["request"]
 
 
-@pytest.mark.parametrize("module", ["shardkv.celery.channel", "shardkv_application"])
+@pytest.mark.parametrize("module", ["shardkv_addons.celery.channel", "shardkv_application"])
 def test_the_calls_of_other_parts_of_shardkv_have_no_span(module, clerk, traces):
     exec("clerk.get('k')", {"__name__": module, "clerk": clerk})
     assert traces.take_names() == (["get"] if module == "shardkv_application" else [])

@@ -7,11 +7,11 @@ command that no message names is not typed.
 import re
 from typing import NamedTuple
 
-from shardkv.observe.collecting.overview import fetch_overview
-from shardkv.observe.diagnosing.departed import find_departed
-from shardkv.observe.diagnosing.diagnosis import problems
-from shardkv.observe.symptoms.replica_problems import ProblemKind
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv_ops.observe.collecting.overview import fetch_overview
+from shardkv_ops.observe.diagnosing.departed import find_departed
+from shardkv_ops.observe.diagnosing.diagnosis import problems
+from shardkv_ops.observe.symptoms.replica_problems import ProblemKind
 from tests.ownership.cluster import cluster_of, leader_tasks, run_task
 from tests.ownership.controllers import Controllers
 from tests.ownership.memo import memoized

@@ -5,9 +5,6 @@ from dataclasses import replace
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.observe.diagnosing import diagnosis
-from shardkv.observe.diagnosing.departed import DepartedGroup
-from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.server.migration import source
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.server.peers import PeerClient
@@ -18,6 +15,9 @@ from shardkv.state import commands
 from shardkv.state.codec import cursor_to_pb
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import JOURNAL, Ownership, ShardDescriptor, State
+from shardkv_ops.observe.diagnosing import diagnosis
+from shardkv_ops.observe.diagnosing.departed import DepartedGroup
+from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
 from tests.mutants.recoveries import a_recovered_group_checks_nothing
 from tests.ownership import group
 from tests.ownership.__main__ import main

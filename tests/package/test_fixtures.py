@@ -215,7 +215,7 @@ def test_the_next_test_has_it_back(shardkv_cluster):
 TESTS_OF_THE_MAP = """
 from unittest import mock
 import pytest
-from shardkv.testing.initial_map import InitialMap
+from shardkv_ops.testing.initial_map import InitialMap
 
 def layout(cluster):
     found = cluster.admin().query()

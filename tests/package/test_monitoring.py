@@ -9,8 +9,8 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
-from shardkv.cli.operate.monitoring import FILES
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.operate.monitoring import FILES
 from tests.check.sources import ROOT
 
 

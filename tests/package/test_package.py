@@ -14,9 +14,9 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from bench.isolation import proxies_for_downloads
-from shardkv.local.ports import free_port_base
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util.extras import install_advice
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import ROOT
 from tests.package.wheels import build_wheel, copy_source
 
@@ -83,13 +83,13 @@ def test_a_missing_extra_is_named_in_one_line(missing: str, arguments: list[str]
 
 
 def test_an_error_is_explained_without_the_packages_of_a_server() -> None:
-    code = "from shardkv.admin.errors import explain_error\nprint(explain_error(MemoryError()) is not None)"
+    code = "from shardkv_ops.admin.errors import explain_error\nprint(explain_error(MemoryError()) is not None)"
     run = run_without({"google_crc32c", "rocksdict", "grpc", "prometheus_client", "cryptography"}, code)
     assert run.stdout == "True\n", run.stderr
 
 
 def test_a_cluster_is_diagnosed_without_the_packages_of_a_server() -> None:
-    code = "import shardkv.admin.session, shardkv.observe.diagnosing.diagnosis"
+    code = "import shardkv_ops.admin.session, shardkv_ops.observe.diagnosing.diagnosis"
     run = run_without({"google_crc32c", "rocksdict", "grpc", "prometheus_client", "cryptography"}, code)
     assert run.returncode == 0, run.stderr
 
@@ -134,7 +134,7 @@ def test_a_wheel_holds_one_name_and_no_tests(wheel: Path) -> None:
         "wire/kv/frames.py",
         "shardctrler/shardctrler_pb2.py",
         "storage/rocksdb/OPTIONS-000001",
-        *(f"web/{page.name}" for page in (ROOT / "shardkv/web").iterdir() if page.is_file()),
+        *(f"web/{page.name}" for page in (ROOT / "shardkv_addons/web").iterdir() if page.is_file()),
     }
     assert {f"shardkv/{name}" for name in needed} <= set(names)
     assert not [name for name in names if {"tests", "bench", "proto"} & set(name.split("/"))]

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.local.ports import free_port_base
 from shardkv.testing import SHARDKV, ThrowawayCluster
+from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import ROOT
 from tests.helpers.redis_proxy import wait_until_listening
 

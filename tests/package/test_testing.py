@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.local.processes import Process
 from shardkv.testing import ClusterFailed, ThrowawayCluster
+from shardkv_ops.local.processes import Process
 
 pytestmark = pytest.mark.processes
 
@@ -76,7 +76,7 @@ def test_a_cluster_that_cannot_start_says_why_and_leaves_nothing() -> None:
 
 def test_a_port_that_needs_privileges_is_rejected(tmp_path: Path) -> None:
     run = subprocess.run(
-        [sys.executable, "-m", "shardkv.cli.main", "up", "--port", "80", "--data", str(tmp_path / "data")],
+        [sys.executable, "-m", "shardkv", "up", "--port", "80", "--data", str(tmp_path / "data")],
         capture_output=True,
         text=True,
         timeout=60,
@@ -114,7 +114,7 @@ TESTS_WITH_THE_BARE_CLIENT = """
 import sys
 
 def test_the_plugin_has_imported_nothing_else():
-    own = {"shardkv", "shardkv.testing", "shardkv.testing.cluster", "shardkv.testing.plugin"}
+    own = {"shardkv", "shardkv.testing", "shardkv_ops.testing.cluster", "shardkv_ops.testing.plugin"}
     assert {name for name in sys.modules if name.startswith("shardkv")} == own
 
 def test_with_a_fixture(shardkv_clerk):

@@ -22,8 +22,8 @@ from pathlib import Path  # noqa: E402
 sys.path.append(str(Path(__file__).parents[2]))
 
 from shardkv import ANY_VERSION, Claim, ShardClerk  # noqa: E402
-from shardkv.cli.main import main  # noqa: E402
 from shardkv.client.core.runtime import waiting  # noqa: E402
+from shardkv_ops.cli.main import main  # noqa: E402
 from tests.helpers import clerk_methods as table  # noqa: E402
 
 SIGSTOP, INTERRUPTED = 19, 130  # The imitation of Windows hides the signal's name.

@@ -17,9 +17,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.cli.operate import keyboard
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util import platform
+from shardkv_ops.cli.operate import keyboard
 
 HERE = Path(__file__).parent
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the imitation starts from Linux")

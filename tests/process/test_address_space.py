@@ -11,9 +11,9 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv import ShardClerk
-from shardkv.process.serving import address_space
-from shardkv.process.serving.address_space import LIMITS, RECOMMENDED_GROUP_MIB, fit_address_space
 from shardkv.testing import SHARDKV
+from shardkv_ops.process.serving import address_space
+from shardkv_ops.process.serving.address_space import LIMITS, RECOMMENDED_GROUP_MIB, fit_address_space
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the limit")
 

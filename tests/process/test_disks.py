@@ -13,15 +13,15 @@ from unittest.mock import AsyncMock
 import pytest
 
 from bench.live import Appenders, LiveCluster, attempt
-from shardkv.process.directory.identity import CannotStart, Identity, learn_cluster, read_identity
-from shardkv.process.options import ProcessOptions
-from shardkv.process.serving.run import record_corruption_when_space_is_free, try_record_corruption
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState, WrongDirectory
 from shardkv.raft.integrity.corruption import CorruptionHistory
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.secrets import Secrets
+from shardkv_ops.process.directory.identity import CannotStart, Identity, learn_cluster, read_identity
+from shardkv_ops.process.options import ProcessOptions
+from shardkv_ops.process.serving.run import record_corruption_when_space_is_free, try_record_corruption
 from tests.cluster.real_processes import joining, serve
 from tests.helpers.waiting import until
 from tests.sim.environment.disk import last_batch

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
-from shardkv.cli.run import serve
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.run import serve
 
 HOSTS = {"debian": ["127.0.1.1"], "both": ["127.0.0.1", "10.0.0.1"], "typo": []}
 

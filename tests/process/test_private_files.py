@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from bench.live import LiveCluster, attempt
-from shardkv.backup.retention.reserve import RESERVE_NAME
 from shardkv.wire.rpc import listener
 from shardkv.wire.rpc.listener import PrivateSocket
 from shardkv.wire.util.file_permissions import restrict_permissions, warn_if_open
+from shardkv_addons.backup.retention.reserve import RESERVE_NAME
 from tests.helpers.live_files import read_each, sizes
 
 pytestmark = pytest.mark.timeout(180)

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.http.proxy import HttpProxy
-from shardkv.proxy.logins import OPTIONS, Logins
-from shardkv.proxy.probe import ClusterProbe, Verdict
-from shardkv.resp.proxy import RedisProxy
 from shardkv.testing import ThrowawayCluster
+from shardkv_addons.http.proxy import HttpProxy
+from shardkv_addons.proxy.logins import OPTIONS, Logins
+from shardkv_addons.proxy.probe import ClusterProbe, Verdict
+from shardkv_addons.resp.proxy import RedisProxy
 from tests.resp.raw_client import encode_commands
 
 pytestmark = pytest.mark.processes
@@ -31,7 +31,7 @@ def cluster():
 @pytest.fixture
 def run(cluster, monkeypatch):
     """A function that runs a scenario with both proxies, while access control is off at first."""
-    monkeypatch.setattr("shardkv.proxy.server.is_loopback", lambda host: False)
+    monkeypatch.setattr("shardkv_addons.proxy.server.is_loopback", lambda host: False)
     monkeypatch.setattr("shardkv.wire.security.other_machines.is_loopback", HERE.__eq__)
 
     async def admin(line):

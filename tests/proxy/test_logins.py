@@ -9,9 +9,6 @@ import pytest
 
 from shardkv.access.audit import is_access_probe
 from shardkv.client.errors import PermissionDenied
-from shardkv.proxy.clerk import LoginClerk
-from shardkv.proxy.logins import OPTIONS, Logins, NotVerified
-from shardkv.proxy.probe import ClusterProbe, Readiness, Verdict
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient, addresses_request
@@ -19,6 +16,9 @@ from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import WRONG_LOGIN, Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Caller, Login
+from shardkv_addons.proxy.clerk import LoginClerk
+from shardkv_addons.proxy.logins import OPTIONS, Logins, NotVerified
+from shardkv_addons.proxy.probe import ClusterProbe, Readiness, Verdict
 from tests.client.one_group import OneGroup
 from tests.doubles import dialer_double
 from tests.sim.loop import run

@@ -17,13 +17,13 @@ import pytest
 import uvloop
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
-from shardkv.http.proxy import HttpProxy
-from shardkv.local.ports import free_port_base
-from shardkv.proxy.tls_files import ProxyTlsFiles
-from shardkv.resp.proxy import RedisProxy
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.security.tls import Tls
+from shardkv_addons.http.proxy import HttpProxy
+from shardkv_addons.proxy.tls_files import ProxyTlsFiles
+from shardkv_addons.resp.proxy import RedisProxy
+from shardkv_ops.cli.main import main
+from shardkv_ops.local.ports import free_port_base
 from tests.helpers.live_files import contents
 from tests.helpers.redis_proxy import wait_until_listening
 from tests.helpers.waiting import until

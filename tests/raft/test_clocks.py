@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.sessions import MAX_AHEAD_MS, SessionClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv_ops.observe.diagnosing.diagnosis import problems
 from tests.helpers.cases import cases, examples
 from tests.raft.manual_clocks import START_MS, Clocks
 from tests.sim.world import World, in_world

@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardkv.local.ports import free_port_base
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.local.ports import free_port_base
 from tests.resp.raw_client import RawClient
 
 

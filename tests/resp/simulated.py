@@ -7,13 +7,13 @@ from random import Random
 
 from shardkv import Change, Synced
 from shardkv.client.core.orphans import Barrier
-from shardkv.proxy.audit import CallerAudit
-from shardkv.resp.clerk import ProxyClerk
-from shardkv.resp.commands.database import KeyPrefix
-from shardkv.resp.connection import Connection
-from shardkv.resp.info import Statistics
 from shardkv.wire.rpc.acceptor import Inbound, MemoryBudget
 from shardkv.wire.security.auth import NoAudit
+from shardkv_addons.proxy.audit import CallerAudit
+from shardkv_addons.resp.clerk import ProxyClerk
+from shardkv_addons.resp.commands.database import KeyPrefix
+from shardkv_addons.resp.connection import Connection
+from shardkv_addons.resp.info import Statistics
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands, read_reply
 from tests.sim.environment.network import SimDialer

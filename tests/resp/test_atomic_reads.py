@@ -9,13 +9,13 @@ import pytest
 
 from shardkv.client.errors import Busy, OutcomeUnknown, OutOfSpace, SnapshotExpired
 from shardkv.client.txn import buffer
-from shardkv.resp.clerk import ProxyClerk
-from shardkv.resp.read_budget import SMALL_BYTES, ReadBudget
 from shardkv.server.reads.budget import Budget
 from shardkv.server.reads.reader import Reader
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
+from shardkv_addons.resp.clerk import ProxyClerk
+from shardkv_addons.resp.read_budget import SMALL_BYTES, ReadBudget
 from tests.client.txn.fencing import without_read_fences
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
@@ -203,7 +203,7 @@ async def test_exists_fails_if_the_reads_of_others_leave_no_memory_to_validate_i
     await spread(world)
     client = SimulatedProxy(world).connect()
     await client("MSET", "a", bytes(SMALL_BYTES + 1), "b", 1, "z", 1)
-    with mock.patch("shardkv.resp.read_budget.MAX_TOTAL_BYTES", 0):
+    with mock.patch("shardkv_addons.resp.read_budget.MAX_TOTAL_BYTES", 0):
         assert str(await client("EXISTS", "a", "z")).startswith("-UNAVAILABLE")
         assert await client("EXISTS", "b", "z") == 2
         assert await client("EXISTS", "a", "b") == 2  # One frame needs no validation.

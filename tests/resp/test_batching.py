@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import OutcomeUnknown, Overloaded
-from shardkv.resp import key_queues
-from shardkv.resp.connection import BEHIND_UNKNOWN, MAX_BYTES_BEFORE_LOGIN
+from shardkv_addons.resp import key_queues
+from shardkv_addons.resp.connection import BEHIND_UNKNOWN, MAX_BYTES_BEFORE_LOGIN
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import kind_of, multi, now, record_commits, slow_down, start_proxy, with_dead_group

@@ -10,12 +10,12 @@ import pytest
 
 from shardkv import PermissionDenied, UndoConflict
 from shardkv.raft.protocol.space import Space
-from shardkv.resp.clerk import LEVEL_RETRY_SECONDS
-from shardkv.resp.work import put
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import PREPARES
+from shardkv_addons.resp.clerk import LEVEL_RETRY_SECONDS
+from shardkv_addons.resp.work import put
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import (

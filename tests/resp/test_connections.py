@@ -11,13 +11,13 @@ import pytest
 import redis
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
-from shardkv.local.ports import free_port_base
-from shardkv.resp.dispatch import COMMANDS
-from shardkv.resp.proxy import RedisProxy
-from shardkv.resp.session import SESSION_COMMANDS
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc import acceptor
+from shardkv_addons.resp.dispatch import COMMANDS
+from shardkv_addons.resp.proxy import RedisProxy
+from shardkv_addons.resp.session import SESSION_COMMANDS
+from shardkv_ops.cli.main import main
+from shardkv_ops.local.ports import free_port_base
 from tests.helpers.live_files import contents
 from tests.resp.raw_client import RawClient, encode_commands
 from tests.sim.environment.network import SimDialer
@@ -80,7 +80,9 @@ def test_a_login_takes_at_most_the_timeout_while_the_controllers_are_down(timeou
     @in_world(groups=(1,), replicas=1, controllers=1)
     async def scenario(world):
         world.kill(world.of(0)[0])
-        monkeypatch.setattr("shardkv.proxy.server.TcpDialer", lambda **_: SimDialer(world.network, "proxy:1"))
+        monkeypatch.setattr(
+            "shardkv_addons.proxy.server.TcpDialer", lambda **_: SimDialer(world.network, "proxy:1")
+        )
         proxy, clock = RedisProxy(world.controllers, timeout), asyncio.get_running_loop().time
         began = clock()
         await proxy.log_in(b"ada", b"token")

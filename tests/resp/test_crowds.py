@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from shardkv.resp.lock_polls import (
+from shardkv_addons.resp.lock_polls import (
     MEMORY_SECONDS,
     MIN_CROWD,
     POLL_INTERVAL_SECONDS,
     SEND_INTERVAL_SECONDS,
     LockPolls,
 )
-from shardkv.resp.watch_turns import TURN_SECONDS, WatchTurns
+from shardkv_addons.resp.watch_turns import TURN_SECONDS, WatchTurns
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import multi, now, start_proxy
 from tests.sim.loop import run

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from shardkv.client.errors import Overloaded
-from shardkv.resp import clerk, connection
-from shardkv.resp.commands import keyspace
 from shardkv.wire.kv.frames import Status
+from shardkv_addons.resp import clerk, connection
+from shardkv_addons.resp.commands import keyspace
 from tests.helpers.cases import cases
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands

@@ -7,11 +7,11 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.protocol.space import Space
-from shardkv.resp import clerk
-from shardkv.resp.read_budget import ReadBudget
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.transactions import MAX_PART_DELETES, unpack
+from shardkv_addons.resp import clerk
+from shardkv_addons.resp.read_budget import ReadBudget
 from tests.resp.concurrency import spread
 from tests.resp.simulated import intercept_commits, kind_of, multi, start_proxy, watched, with_dead_group
 from tests.sim.nodes.machine import older_release
@@ -72,9 +72,9 @@ MANY = [f"b{number:03}" for number in range(300)]
 @pytest.fixture
 def few_deletes(monkeypatch):
     """More than `MAX_PART_KEYS` deletes are committed without a read, and 0.18 would need pieces for them."""
-    monkeypatch.setattr("shardkv.resp.clerk.MAX_KEYS", 256)
-    monkeypatch.setattr("shardkv.resp.clerk.MAX_DELETES", 310)
-    monkeypatch.setattr("shardkv.resp.transaction.MAX_OPERATIONS", 512)
+    monkeypatch.setattr("shardkv_addons.resp.clerk.MAX_KEYS", 256)
+    monkeypatch.setattr("shardkv_addons.resp.clerk.MAX_DELETES", 310)
+    monkeypatch.setattr("shardkv_addons.resp.transaction.MAX_OPERATIONS", 512)
 
 
 async def delete_each(client, keys):

@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from shardkv.resp.commands.floats import add_floats
-from shardkv.resp.dispatch import COMMANDS
-from shardkv.resp.replies import CommandError
+from shardkv_addons.resp.commands.floats import add_floats
+from shardkv_addons.resp.dispatch import COMMANDS
+from shardkv_addons.resp.replies import CommandError
 from tests.helpers.real_redis import redis_server
 from tests.resp import watch_cases
 from tests.resp.raw_client import RawClient

@@ -7,8 +7,8 @@ import pytest
 
 from shardkv.client.errors import PermissionDenied, reason_of
 from shardkv.raft.protocol.space import Space
-from shardkv.resp.commands import keyspace
 from shardkv.wire.calls import WRONG_LOGIN, Code, Reason, reject
+from shardkv_addons.resp.commands import keyspace
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import World, in_world
 

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from shardkv.resp.commands.floats import add_floats
-from shardkv.resp.replies import CommandError
+from shardkv_addons.resp.commands.floats import add_floats
+from shardkv_addons.resp.replies import CommandError
 from tests.helpers.cases import cases
 
 TWO = Fraction(2)

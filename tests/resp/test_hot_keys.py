@@ -6,11 +6,11 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.resp import transaction
-from shardkv.resp.commands import scripts
-from shardkv.resp.dispatch import work_of
-from shardkv.resp.multi import KEPT_WORK_BYTES
-from shardkv.resp.transaction import MAX_WRITES_OF_KEY
+from shardkv_addons.resp import transaction
+from shardkv_addons.resp.commands import scripts
+from shardkv_addons.resp.dispatch import work_of
+from shardkv_addons.resp.multi import KEPT_WORK_BYTES
+from shardkv_addons.resp.transaction import MAX_WRITES_OF_KEY
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.raw_client import encode_commands
@@ -206,7 +206,7 @@ def test_a_transaction_is_parsed_once_unless_it_is_large_and_its_replies_share_a
         client = (await start_proxy(world)).connect()
         await client("PING")
         with (
-            mock.patch("shardkv.resp.multi.work_of", wraps=work_of) as build,
+            mock.patch("shardkv_addons.resp.multi.work_of", wraps=work_of) as build,
             mock.patch.object(client, "write", wraps=client.write) as write,
         ):
             replies = await client.pipeline(multi(["INCR", "a"], ["SET", "b", bytes(size)], ["INCR", "a"]))

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.resp import mixed_batch
-from shardkv.resp.connection import BEHIND_UNKNOWN
+from shardkv_addons.resp import mixed_batch
+from shardkv_addons.resp.connection import BEHIND_UNKNOWN
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import (

@@ -6,12 +6,12 @@ from itertools import product
 import pytest
 
 from shardkv.client import PermissionDenied, ShardKVError
-from shardkv.resp.clerk import ProxyClerk
-from shardkv.resp.commands import keyspace, scripts
-from shardkv.resp.dispatch import COMMANDS, work_of
-from shardkv.resp.multi import MultiQueue
-from shardkv.resp.replies import CommandError, encode
-from shardkv.resp.session import SESSION_COMMANDS
+from shardkv_addons.resp.clerk import ProxyClerk
+from shardkv_addons.resp.commands import keyspace, scripts
+from shardkv_addons.resp.dispatch import COMMANDS, work_of
+from shardkv_addons.resp.multi import MultiQueue
+from shardkv_addons.resp.replies import CommandError, encode
+from shardkv_addons.resp.session import SESSION_COMMANDS
 from tests.client.one_group import OneGroup
 from tests.sim.loop import run
 

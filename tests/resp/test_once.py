@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardkv.resp.commands.keyspace import INTERNAL_PREFIX
-from shardkv.resp.multi import DIGEST_SUFFIX, REUSED_ID
+from shardkv_addons.resp.commands.keyspace import INTERNAL_PREFIX
+from shardkv_addons.resp.multi import DIGEST_SUFFIX, REUSED_ID
 from tests.resp.simulated import multi, start_proxy
 from tests.sim.world import in_world
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from shardkv.resp.commands import scripts
-from shardkv.resp.session import LOGIN_AFTER_UNKNOWN
+from shardkv_addons.resp.commands import scripts
+from shardkv_addons.resp.session import LOGIN_AFTER_UNKNOWN
 from tests.helpers.cases import cases
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.client.core.commit import turns
-from shardkv.resp import clerk, connection, pipeline
-from shardkv.resp.commands import expiration
+from shardkv_addons.resp import clerk, connection, pipeline
+from shardkv_addons.resp.commands import expiration
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.raw_client import encode_commands

@@ -10,8 +10,8 @@ import time
 
 import pytest
 
-from shardkv.local.ports import free_port_base
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.local.ports import free_port_base
 
 pytestmark = [
     pytest.mark.processes,

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.resp import parser
-from shardkv.resp.commands.keyspace import glob
-from shardkv.resp.parser import TOO_LARGE, Parser, ProtocolError, split_line
+from shardkv_addons.resp import parser
+from shardkv_addons.resp.commands.keyspace import glob
+from shardkv_addons.resp.parser import TOO_LARGE, Parser, ProtocolError, split_line
 from tests.helpers.cases import examples
 
 COMMANDS = st.lists(st.lists(st.binary(max_size=40), min_size=1, max_size=5), max_size=8)

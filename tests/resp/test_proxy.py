@@ -11,10 +11,10 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from shardkv.local.ports import free_port_base
-from shardkv.local.processes import REDIS_PROXY
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.util.address import split_address
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.local.processes import REDIS_PROXY
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from shardkv.resp import connection, transaction
-from shardkv.resp.deadlines import SHORT_WAIT_SHARE
-from shardkv.resp.read_budget import ReadBudget
+from shardkv_addons.resp import connection, transaction
+from shardkv_addons.resp.deadlines import SHORT_WAIT_SHARE
+from shardkv_addons.resp.read_budget import ReadBudget
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import count_bytes_read, kind_of, multi, now, record_commits, start_proxy

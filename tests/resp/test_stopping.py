@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from shardkv.process.child import STOP_SECONDS
-from shardkv.resp.proxy import RedisProxy
-from shardkv.resp.stopping import MAX_HELD_BYTES, MAX_HOLD_SECONDS, QUIET_SECONDS, STOPPING, ReplyHold
+from shardkv_addons.resp.proxy import RedisProxy
+from shardkv_addons.resp.stopping import MAX_HELD_BYTES, MAX_HOLD_SECONDS, QUIET_SECONDS, STOPPING, ReplyHold
+from shardkv_ops.process.child import STOP_SECONDS
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import kind_of, multi, now, slow_down
 from tests.sim.environment.network import SimDialer

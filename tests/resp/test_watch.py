@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import PermissionDenied
-from shardkv.resp import connection, parser, session, transaction
-from shardkv.resp.clerk import ProxyClerk
 from shardkv.state.touches import TouchRing
+from shardkv_addons.resp import connection, parser, session, transaction
+from shardkv_addons.resp.clerk import ProxyClerk
 from tests.resp import watch_cases
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands

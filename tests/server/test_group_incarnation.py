@@ -9,13 +9,13 @@ import asyncio
 import pytest
 
 from shardkv.client.errors import DeadlineExceeded
-from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler import planner
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.machine import Claims
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move
 from shardkv.state.ownership import Ownership, State
+from shardkv_ops.observe.diagnosing.diagnosis import problems
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
 from tests.helpers.cases import cases
 from tests.sim.workloads.mixed import Workload

@@ -10,14 +10,14 @@ from unittest import mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.restoring.restore import Restore
 from shardkv.server import marked_values
 from shardkv.server.group import GroupServer
 from shardkv.state.values import HEADER, MARKER
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.status import ReplicaStatus
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.restoring.restore import Restore
 from tests.backup.in_memory import InMemory
 from tests.doubles import inline
 from tests.server.feature_levels import settled_levels, supporting

@@ -12,9 +12,6 @@ from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.cli.data import keys as cli_ranges
-from shardkv.cli.data import keys as data
-from shardkv.cli.main import main
 from shardkv.client import (
     AsyncShardClerk,
     BadRequest,
@@ -39,6 +36,9 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import DELETE_RANGE, INCR, PUT, Limits, MalformedFrame, Status
 from shardkv.wire.kv.user_sessions import with_user_sessions
 from shardkv.wire.util.time_slice import SLICE_MS, TimeSlice
+from shardkv_ops.cli.data import keys as cli_ranges
+from shardkv_ops.cli.data import keys as data
+from shardkv_ops.cli.main import main
 from tests.client.one_group import DONE, MUTE, NOW_MS, Fate, OneGroup
 from tests.doubles.dialling import Scripted
 from tests.helpers.cases import examples

@@ -5,11 +5,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.data.retention import describe_change_logs
-from shardkv.admin.members.levels import raise_levels
-from shardkv.admin.session import Session
 from shardkv.client.watches.manager import OPTIONS
 from shardkv.server.migration.tasks import LeaderTasks
+from shardkv_ops.admin.data.retention import describe_change_logs
+from shardkv_ops.admin.members.levels import raise_levels
+from shardkv_ops.admin.session import Session
 from tests.server.feature_levels import supporting
 from tests.server.retained_changes import machines, restart_without_buffers, retain, synced_token
 from tests.sim.world import World, in_world

@@ -8,9 +8,6 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.manifest import FORMAT, FORMAT_WITH_VERSIONS
-from shardkv.backup.restoring.restore import Restore
 from shardkv.server.writes.admission import Admission
 from shardkv.state.values import HEADER, MARKER
 from shardkv.wire.kv import frames
@@ -18,6 +15,9 @@ from shardkv.wire.kv.entries import FOR_READ, unpack_entry
 from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, WITH_TTL, Limits
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import pack_if_version
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.manifest import FORMAT, FORMAT_WITH_VERSIONS
+from shardkv_addons.backup.restoring.restore import Restore
 from tests.backup.in_memory import InMemory
 from tests.doubles import inline
 from tests.server.feature_levels import supporting

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.benchmark.workload import SHAPES, SPREAD
 from shardkv.shardctrler.balance.view import ClusterView
+from shardkv_addons.benchmark.workload import SHAPES, SPREAD
 from tests.helpers.cases import examples
 from tests.sim.models.balance_keys import KeyModel
 

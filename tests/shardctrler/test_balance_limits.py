@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process.serving import cpu_usage
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import operation_to_pb
@@ -18,6 +17,7 @@ from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Config, Group, Shard
+from shardkv_ops.process.serving import cpu_usage
 from tests.shardctrler.load_reports import MB, statistics_of, two_groups, windows_of
 from tests.sim.models.balance_model import START_MS
 

@@ -7,11 +7,11 @@ import asyncio
 
 import pytest
 
-from shardkv.admin.errors import Failed
-from shardkv.admin.local.startup import check_needs_no_rebuild
-from shardkv.observe.diagnosing.ownership import orphaned_pulls
-from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.shardctrler.server import ControllerServer
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.admin.local.startup import check_needs_no_rebuild
+from shardkv_ops.observe.diagnosing.ownership import orphaned_pulls
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world

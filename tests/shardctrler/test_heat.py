@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.shard_map.heat import downsample
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import window_from_report
 from shardkv.shardctrler.balance.heat import (
@@ -25,7 +24,8 @@ from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Shard
-from shardkv.web.server import heat_json, heat_routes
+from shardkv_addons.web.server import heat_json, heat_routes
+from shardkv_ops.cli.shard_map.heat import downsample
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 

@@ -4,8 +4,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.process.cluster_wide import preflight
 from shardkv.wire.calls import HandshakeFailed, Unreachable
+from shardkv_ops.process.cluster_wide import preflight
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world

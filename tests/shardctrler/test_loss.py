@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.diagnosing.diagnosis import problems
-from shardkv.observe.symptoms.replica_problems import ProblemKind
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
+from shardkv_ops.observe.diagnosing.diagnosis import problems
+from shardkv_ops.observe.symptoms.replica_problems import ProblemKind
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases

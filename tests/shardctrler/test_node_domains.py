@@ -5,12 +5,12 @@ from random import Random
 import pytest
 
 from bench.node_planner import Model
-from shardkv.node.founding import _place_controllers
-from shardkv.observe.diagnosing.node_summary import placement_problems
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.placement import Targets, make_sites
 from shardkv.shardctrler.nodes.survey import Survey
+from shardkv_ops.node.founding import _place_controllers
+from shardkv_ops.observe.diagnosing.node_summary import placement_problems
 from tests.shardctrler.node_models import running, settled
 
 

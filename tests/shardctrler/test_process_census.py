@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from shardkv.process.cluster_wide.preflight import PreflightChecks
-from shardkv.process.cluster_wide.process_list import take_census
-from shardkv.process.cluster_wide.secret_renewal import UNREACHABLE_SECONDS, _all_process_addresses
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.status import Members, ReplicaStatus
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
+from shardkv_ops.process.cluster_wide.process_list import take_census
+from shardkv_ops.process.cluster_wide.secret_renewal import UNREACHABLE_SECONDS, _all_process_addresses
 from tests.doubles import dialer_double
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import in_world

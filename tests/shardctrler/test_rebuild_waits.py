@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.shard_map.rebuild_preview import READY_SECONDS
 from shardkv.shardctrler.client import ControllerClient
+from shardkv_ops.cli.shard_map.rebuild_preview import READY_SECONDS
 from tests.cluster.sharded_data import all_there, fill, shards_of
 from tests.sim.faults.disasters import Operator, Survivor
 from tests.sim.loop import world_time

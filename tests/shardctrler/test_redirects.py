@@ -12,13 +12,13 @@ from unittest import mock
 import pytest
 
 from shardkv import ChangesLost, Synced
-from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.shard_map import Change, Move, VoidedChain
 from shardkv.state.ownership import ShardDescriptor, State
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
 from tests.helpers.cases import cases
 from tests.mutants.recoveries import a_loss_ignores_silent_departed_groups
 from tests.server.migration.migrations import freeze, state_at

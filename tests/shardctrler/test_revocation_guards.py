@@ -7,15 +7,15 @@ from unittest import mock
 import pytest
 
 from shardkv.access.accounts import AccountsFollower
-from shardkv.admin.access.revocations import read_directory, read_given, select
-from shardkv.process.certificates import Authority
-from shardkv.process.cluster_wide.preflight import PreflightChecks
-from shardkv.process.cluster_wide.revocation_checks import check_revocation
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.status import Certificates, ReplicaStatus
+from shardkv_ops.admin.access.revocations import read_directory, read_given, select
+from shardkv_ops.process.certificates import Authority
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
+from shardkv_ops.process.cluster_wide.revocation_checks import check_revocation
 from tests.doubles import dialer_double
 from tests.shardctrler.sample_messages import request
 from tests.sim.processes import CONTROLLER

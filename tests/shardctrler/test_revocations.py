@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.admin.access.revocations import read_directory, read_given, restore_revocations, select
-from shardkv.admin.errors import Failed
-from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import MAX_REVOCATION_BYTES, MAX_REVOCATIONS, Accounts
 from shardkv.shardctrler.features import POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.util.steps import run_at_once
+from shardkv_ops.admin.access.revocations import read_directory, read_given, restore_revocations, select
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.process.certificates import Authority
 from tests.shardctrler.sample_messages import request
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from shardkv.admin.access.issuers import Issuers
-from shardkv.admin.access.revocations import Revoker, read_given
-from shardkv.admin.errors import Failed
-from shardkv.process.cluster_wide.revocation_checks import check_admin_remains
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.security.tls import MAX_REPORTED_AUTHORITIES, TlsFiles
+from shardkv_ops.admin.access.issuers import Issuers
+from shardkv_ops.admin.access.revocations import Revoker, read_given
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.process.cluster_wide.revocation_checks import check_admin_remains
 from tests.doubles import admin_session
 from tests.doubles.dialling import Scripted, gone
 from tests.shardctrler.sample_messages import request

@@ -7,7 +7,6 @@ import json
 import pytest
 
 from shardkv.access.authorizer import AccessControl
-from shardkv.observe.collecting.group_load import Load
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.codec import retention_in
@@ -18,6 +17,7 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ShardStatus, Undecided
+from shardkv_ops.observe.collecting.group_load import Load
 from tests.observe.statuses import overview_of
 from tests.observe.user_views import filter_for_user
 from tests.sim.world import in_world

@@ -11,16 +11,6 @@ from unittest import mock
 import pytest
 
 from shardkv.access.callers import user_of
-from shardkv.admin.access.revocations import read_given, remember_revocations
-from shardkv.admin.backups.restore_settings import (
-    enables_access_control,
-    renew_restored_secret,
-    with_recorded_revocations,
-)
-from shardkv.process.certificates import Authority
-from shardkv.process.cluster_wide import lingering_access
-from shardkv.process.cluster_wide.lingering_access import RETRY_SECONDS, LingeringAccess
-from shardkv.process.secret_file import fresh_secret
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import MAX_REVOCATIONS, NO_TOKEN, Accounts
 from shardkv.shardctrler.client import AdminRefused, BadQuery
@@ -31,6 +21,16 @@ from shardkv.wire.security.auth import Caller, issued_ms
 from shardkv.wire.security.secrets import Verifier, key_id
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 from shardkv.wire.status import Certificates, ReplicaStatus
+from shardkv_addons.backup.admin.restore_settings import (
+    enables_access_control,
+    renew_restored_secret,
+    with_recorded_revocations,
+)
+from shardkv_ops.admin.access.revocations import read_given, remember_revocations
+from shardkv_ops.process.certificates import Authority
+from shardkv_ops.process.cluster_wide import lingering_access
+from shardkv_ops.process.cluster_wide.lingering_access import RETRY_SECONDS, LingeringAccess
+from shardkv_ops.process.secret_file import fresh_secret
 from tests.shardctrler.sample_messages import request
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
@@ -328,7 +328,10 @@ async def test_a_decommission_warns_if_no_directory_records_its_revocation(world
     certify(world.nodes, 1, 2, 3, 4)
     await world.rest()
     tls = SimpleNamespace(ca=Path("/nonexistent/ca.pem"))
-    with Cluster(world, has_secret=False), mock.patch("shardkv.cli.operate.nodes.find_tls", return_value=tls):
+    with (
+        Cluster(world, has_secret=False),
+        mock.patch("shardkv_ops.cli.operate.nodes.find_tls", return_value=tls),
+    ):
         result = await Console(world).type("admin", "node", "decommission", world.nodes[3].address, "--wait")
     assert "its certificate is revoked" in result.stdout and "a new node accepts" in result.stderr
 

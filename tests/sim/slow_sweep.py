@@ -13,7 +13,7 @@ from math import inf
 from random import Random
 from typing import NamedTuple
 
-from shardkv.backup.creation.create import Backup
+from shardkv_addons.backup.creation.create import Backup
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim import loop

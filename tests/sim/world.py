@@ -1,6 +1,6 @@
 """Deterministic simulation of a whole cluster, in one thread and on virtual time.
 
-Controllers, groups and clerks are the production classes, wired as in `shardkv/process/serving/run.py`. Only
+Controllers, groups and clerks are the production classes, wired as in `shardkv_ops/process/serving/run.py`. Only
 disk and network are simulated, and all randomness comes from one seed. `tests/sim/checks/invariants.py` checks
 the replicas at every step.
 """
@@ -18,18 +18,6 @@ from typing import Any
 from unittest.mock import Mock
 
 from shardkv.client import AsyncShardClerk
-from shardkv.process.directory.identity import Identity, claim_directory
-from shardkv.process.exit_report import ExitReason, as_corruption
-from shardkv.process.file_names import IDENTITY
-from shardkv.process.options import ProcessOptions
-from shardkv.process.serving import wiring
-from shardkv.process.serving.user_sources import ControllerUsers, GroupUsers
-from shardkv.process.serving.wiring import (
-    Interfaces,
-    build_controller_server,
-    build_group_server,
-    open_replica,
-)
 from shardkv.raft.catch_up.snapshot import StreamOptions
 from shardkv.raft.disk import Volume
 from shardkv.raft.errors import CorruptLog, CorruptState
@@ -55,6 +43,18 @@ from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.secrets import Secrets
+from shardkv_ops.process.directory.identity import Identity, claim_directory
+from shardkv_ops.process.exit_report import ExitReason, as_corruption
+from shardkv_ops.process.file_names import IDENTITY
+from shardkv_ops.process.options import ProcessOptions
+from shardkv_ops.process.serving import wiring
+from shardkv_ops.process.serving.user_sources import ControllerUsers, GroupUsers
+from shardkv_ops.process.serving.wiring import (
+    Interfaces,
+    build_controller_server,
+    build_group_server,
+    open_replica,
+)
 from tests.sim import loop
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.checks.invariants import Invariants

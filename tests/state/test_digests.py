@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck, find_outliers
 from shardkv.raft.errors import Busy
 from shardkv.raft.protocol.messages import Entry
 from shardkv.server import state_views
@@ -23,6 +22,12 @@ from shardkv.storage.engine import Engine, ViewGone
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
+from shardkv_ops.observe.collecting.consistency_check import (
+    GroupCheck,
+    ReplicaDigests,
+    StartedCheck,
+    find_outliers,
+)
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, LOST, entry, learn, member, write
 

@@ -3,7 +3,6 @@
 from random import Random
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history.last_holders import GroupShards, held_ranges
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.source import FreezePolicy
 from shardkv.shardctrler import shardctrler_pb2 as ctl
@@ -23,6 +22,7 @@ from shardkv.state.ownership import (
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv_addons.backup.history.last_holders import GroupShards, held_ranges
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, LOST, ONE, TWO
 

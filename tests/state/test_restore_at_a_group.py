@@ -9,14 +9,14 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring import cluster_writer
 from shardkv.shardctrler.shard_map import Change, Merge, Move, Split
 from shardkv.state import commands, layout
 from shardkv.state.restore_steps import CHUNK_WINDOW
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring import cluster_writer
 from tests.backup.restoring import NEW, OTHER, everything, restore
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world

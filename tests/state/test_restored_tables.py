@@ -7,14 +7,14 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring import cluster_writer
 from shardkv.shardctrler.shard_map import Change, Split
 from shardkv.state import commands, layout
 from shardkv.state.codec import table_to_pb
 from shardkv.state.machine import ShardMachine
 from shardkv.storage import ingest, sst
 from shardkv.storage.rocks import RocksEngine
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring import cluster_writer
 from tests.backup.restoring import NEW, everything, interrupted_restore, restore
 from tests.doubles.dialling import Scripted
 from tests.helpers.live_files import copy_open_database

@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.restoring import cluster_writer
 from shardkv.state.table_sizing import COMMIT_SECONDS, TableSizer
 from shardkv.storage import sst
+from shardkv_addons.backup.restoring import cluster_writer
 from tests.backup.restoring import KEYS, everything, restore
 from tests.sim import loop
 from tests.sim.cluster.engine import SimTableWriter

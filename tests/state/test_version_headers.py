@@ -1,10 +1,10 @@
 """The headers of values in the tables of a migration, in rebuilt backups, and in validated ranges."""
 
-from shardkv.backup.restoring.restore import RebuiltGroup
 from shardkv.server.reads.validation import validate_reads
 from shardkv.state.values import HEADER, MARKER
 from shardkv.wire.kv import transactions
 from shardkv.wire.kv.frames import PUT
+from shardkv_addons.backup.restoring.restore import RebuiltGroup
 from tests.state.versioned_groups import Groups
 
 

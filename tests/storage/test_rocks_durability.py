@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 from rocksdict import Checkpoint, Rdict
 
-from shardkv.process.serving.wiring import ROCKS, ROCKS_QUARANTINE, RocksStore
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.membership import Membership
@@ -28,6 +27,7 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables, no_throttle
 from shardkv.wire.kv import frames
 from shardkv.wire.util.files import replace_durably
+from shardkv_ops.process.serving.wiring import ROCKS, ROCKS_QUARANTINE, RocksStore
 from tests.helpers.live_files import copy_open_database
 from tests.helpers.power import Power
 from tests.helpers.waiting import until

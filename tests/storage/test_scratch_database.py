@@ -8,10 +8,10 @@ from random import Random
 import psutil
 import pytest
 
-from shardkv.backup.restoring.cluster_writer import table_writer
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage import scratch_database
 from shardkv.storage.scratch_database import Partition, ScratchDatabase
+from shardkv_addons.backup.restoring.cluster_writer import table_writer
 from tests.check.sources import ROOT
 
 KEYS = [b"\0", b"a", b"d", b"d\xff\xff", b"p", b"p\0\0\0", b"p\0\0\1", b"z"]

@@ -1,1 +1,1 @@
-"""Tests of `shardkv verify`, whose load and rules are in `shardkv/verify/`."""
+"""Tests of `shardkv verify`, whose load and rules are in `shardkv_addons/verify/`."""

@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.verify.run import Plan, Verification
+from shardkv_addons.verify.run import Plan, Verification
 
 NAME = "0123abcd"
 

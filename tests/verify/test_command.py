@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, LiveCluster, attempt
-from shardkv.cli.main import main
 from shardkv.client import ShardClerk
-from shardkv.verify.run import Verification
+from shardkv_addons.verify.run import Verification
+from shardkv_ops.cli.main import main
 from tests.cli.json_fields import described
 from tests.helpers.refusals import assert_refused
 from tests.helpers.waiting import until

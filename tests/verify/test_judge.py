@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.verify import judge
-from shardkv.verify.judge import Accounts, Call, Counter, Kind, Register, RetiredSubjects
+from shardkv_addons.verify import judge
+from shardkv_addons.verify.judge import Accounts, Call, Counter, Kind, Register, RetiredSubjects
 
 CALL = Call(0.0, 0, "request", "result")
 RNG = Random(0)

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.shardctrler.shard_map import Shard, inside
-from shardkv.verify.placement import key_pattern, place_site, range_below
+from shardkv_addons.verify.placement import key_pattern, place_site, range_below
 
 NAME = "0123abcd"
 TAIL = b"/shardkv-verify/0123abcd/7/"

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from shardkv.client import AsyncShardClerk, Busy, OutcomeUnknown
-from shardkv.verify.judge import Kind
+from shardkv_addons.verify.judge import Kind
 from tests.helpers.cases import cases
 from tests.sim.world import in_world
 from tests.verify.runs import start, stored_keys

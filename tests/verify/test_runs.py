@@ -7,8 +7,8 @@ import pytest
 
 from shardkv.client import AsyncShardClerk, Busy, ShardKVError
 from shardkv.raft.protocol.space import Space
-from shardkv.verify import report as reporting
-from shardkv.verify.sweep import delete_run, find_foreign_key
+from shardkv_addons.verify import report as reporting
+from shardkv_addons.verify.sweep import delete_run, find_foreign_key
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
 from tests.sim.loop import world_time

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from bench.live import SHARDKV
 from shardkv.client import Tls
-from shardkv.process.certificates import Authority
 from shardkv.wire.security.auth import NodeName
+from shardkv_ops.process.certificates import Authority
 
 
 def certify(directory: Path, name: str, *hosts: str, options: Sequence[str] = ()) -> Tls:

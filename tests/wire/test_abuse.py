@@ -11,8 +11,8 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
-from shardkv.local.processes import Process
 from shardkv.wire.rpc.stream import CALL, HELLO, RECORD
+from shardkv_ops.local.processes import Process
 from tests.wire.raw_records import anonymous_hello
 
 pytestmark = pytest.mark.processes

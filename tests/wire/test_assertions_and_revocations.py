@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from shardkv.access.authorizer import AccessControl
-from shardkv.process.certificates import Authority
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import ASSERTION_REJECTED, Code, Unreachable
@@ -17,6 +16,7 @@ from shardkv.wire.rpc.listener import GrpcConnections
 from shardkv.wire.security.auth import AssertedLogin, Caller, NodeName, certificate_id
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, TlsFiles
+from shardkv_ops.process.certificates import Authority
 from tests.helpers.waiting import eventually
 from tests.wire import acceptor_scene
 from tests.wire.certificates import certified

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from shardkv.process import certificates
-from shardkv.process.certificates import Authority
 from shardkv.wire.security.auth import NodeName
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
+from shardkv_ops.process import certificates
+from shardkv_ops.process.certificates import Authority
 from tests.wire.certificates import serial_of, write_revocations
 
 

@@ -10,11 +10,6 @@ from random import Random
 
 import pytest
 
-from shardkv.node.checks import check_join
-from shardkv.node.founding import NodeUnreachable, found_cluster
-from shardkv.observe.collecting.consistency_check import check_controllers
-from shardkv.process.certificates import Authority
-from shardkv.process.directory.identity import CannotStart
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
@@ -25,6 +20,11 @@ from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.security.auth import Login, Member, NodeName, Operator
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import Tls
+from shardkv_ops.node.checks import check_join
+from shardkv_ops.node.founding import NodeUnreachable, found_cluster
+from shardkv_ops.observe.collecting.consistency_check import check_controllers
+from shardkv_ops.process.certificates import Authority
+from shardkv_ops.process.directory.identity import CannotStart
 from tests.helpers.waiting import eventually
 from tests.wire.streams import SECRET, TOKEN, USERS, A, run_scenario
 from tests.wire.untracked import untracked_stream

@@ -10,7 +10,7 @@ from shardkv.wire.util import extras
 from shardkv.wire.util.extras import install_advice
 
 ROOT = Path(__file__).parents[2]
-SOURCE = ("client", "raft", "shardctrler", "shardkv", "wire")
+SOURCE = ("client", "raft", "shardctrler", "shardkv", "shardkv_ops", "shardkv_addons", "wire")
 TEXT_SUFFIXES = {"", ".py", ".md", ".sh", ".toml", ".txt", ".yml", ".yaml", ".service"}
 # An installer, any options, and the package's name without a path or a URL.
 BARE_INSTALL = re.compile(

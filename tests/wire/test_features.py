@@ -2,10 +2,10 @@
 
 import re
 
-from shardkv.process.serving.version_check import PREVIOUS_RELEASE
 from shardkv.shardctrler import features as controller_features
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import FLOOR, FRAME_VERSIONS, LEVEL, RELEASE_LEVELS, Feature
+from shardkv_ops.process.serving.version_check import PREVIOUS_RELEASE
 from tests.check.sources import ROOT
 
 

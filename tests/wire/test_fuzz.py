@@ -15,7 +15,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.manifest import Damaged, Manifest
 from shardkv.raft.errors import StorageError
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, Envelope, HardState, RequestVote
@@ -35,6 +34,7 @@ from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE, GET, PUT, SCAN_OP, Li
 from shardkv.wire.rpc.handshake import Hello, Welcome
 from shardkv.wire.rpc.stream import CALL, RECORD, MalformedStream, Parser
 from shardkv.wire.security.auth import Member
+from shardkv_addons.backup.manifest import Damaged, Manifest
 from tests.helpers.cases import examples
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world

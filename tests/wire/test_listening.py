@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from shardkv.local.ports import free_port_base
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
 from shardkv.wire.rpc.acceptor import ListeningSockets
+from shardkv_ops.local.ports import free_port_base
 from tests.helpers.waiting import eventually
 from tests.wire.acceptor_scene import fill_up
 

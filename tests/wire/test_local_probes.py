@@ -10,8 +10,6 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.operate import probe
-from shardkv.node.grpc_port import GrpcPort
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.rpc import acceptor
 from shardkv.wire.rpc.handoff import HandoffReceiver
@@ -19,6 +17,8 @@ from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util import ready_probe
+from shardkv_ops.cli.operate import probe
+from shardkv_ops.node.grpc_port import GrpcPort
 from tests.cli.commands import forget
 from tests.helpers.refusals import assert_refused
 from tests.node.command_line import run

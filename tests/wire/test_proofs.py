@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process.secret_file import fresh_secret
 from shardkv.raft.transport import TcpTransport
 from shardkv.wire.calls import Code, Unreachable, parse_reply
 from shardkv.wire.rpc.dialer import RETRY_SECONDS, Connection
@@ -23,6 +22,7 @@ from shardkv.wire.security.auth import (
     Operator,
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, key_id
+from shardkv_ops.process.secret_file import fresh_secret
 from tests.helpers.waiting import eventually
 from tests.wire.streams import (
     EVERYBODY,

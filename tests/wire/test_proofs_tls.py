@@ -2,7 +2,6 @@
 
 import pytest
 
-from shardkv.process.certificates import Authority
 from shardkv.raft.protocol.messages import Envelope, ReadIndex
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport, encode_batch
 from shardkv.wire.calls import Code, Unreachable, parse_reply
@@ -11,6 +10,7 @@ from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake
 from shardkv.wire.rpc.stream import HELLO
 from shardkv.wire.security.auth import Login, Member, NodeLogin, NodeName, Operator
 from shardkv.wire.security.secrets import Secrets
+from shardkv_ops.process.certificates import Authority
 from tests.helpers.waiting import eventually
 from tests.wire.certificates import certified
 from tests.wire.streams import SECRET, TOKEN, USERS, A, B, Server, Wire, dialled, node, run_scenario

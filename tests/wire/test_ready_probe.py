@@ -6,14 +6,14 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.operate import probe
-from shardkv.local.ports import free_port_base
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.rpc.ready_connection import ProbeConnection
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util.ready_probe import MAX_REPLY_BYTES
+from shardkv_ops.cli.operate import probe
+from shardkv_ops.local.ports import free_port_base
 
 
 def test_a_listener_passes_a_probe_to_its_handler_and_bounds_the_reason():

@@ -8,9 +8,6 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv.client import Login, ShardClerk
-from shardkv.process.options import ProcessOptions
-from shardkv.process.secret_file import read_secrets
-from shardkv.process.serving.run import _raft_message_sealing
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, Envelope
 from shardkv.raft.transport import TcpTransport
 from shardkv.shardctrler import controller_pb2_grpc as pb_grpc
@@ -22,6 +19,9 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Member, NodeLogin, Operator
 from shardkv.wire.security.sealing import seal, sealed_verifier, unseal
 from shardkv.wire.security.secrets import Secrets, Verifier
+from shardkv_ops.process.options import ProcessOptions
+from shardkv_ops.process.secret_file import read_secrets
+from shardkv_ops.process.serving.run import _raft_message_sealing
 from tests.helpers.waiting import eventually
 from tests.sim.world import World, in_world
 from tests.wire.streams import SECRET, Server, node, run_scenario

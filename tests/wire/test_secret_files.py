@@ -12,10 +12,10 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.stores.encryption import make_key_file
-from shardkv.process.secret_file import WATCH_SECONDS, fresh_secret, read_secrets, write_secrets
 from shardkv.wire.security.secret_rotation import Step, secrets_after
 from shardkv.wire.security.secrets import Secrets, parse_secret_file
+from shardkv_addons.backup.stores.encryption import make_key_file
+from shardkv_ops.process.secret_file import WATCH_SECONDS, fresh_secret, read_secrets, write_secrets
 
 PASSPHRASE = "gravel unicorn pastry lantern oblige thunder mosaic"
 STARTS_LIKE_A_COMMENT = "#q7Lw!9z$Tn4&Vb2^Xe8*Rk5"

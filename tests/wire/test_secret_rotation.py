@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process import secret_file
-from shardkv.process.secret_file import BadSecretFile, SecretFile, fresh_secret, read_secrets, write_secrets
 from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.interface import Dialer
@@ -19,6 +17,8 @@ from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import RotationFailed, SecretRotation, Step, secrets_after
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets, key_id
+from shardkv_ops.process import secret_file
+from shardkv_ops.process.secret_file import BadSecretFile, SecretFile, fresh_secret, read_secrets, write_secrets
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
 from tests.sim.loop import run

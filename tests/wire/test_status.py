@@ -2,7 +2,6 @@
 
 import pytest
 
-from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import (
     BalancerChange,
@@ -13,6 +12,7 @@ from shardkv.wire.status import (
     leader_among,
     reachable,
 )
+from shardkv_ops.observe.diagnosing.diagnosis import notes, problems
 from tests.observe.statuses import overview_of
 
 

@@ -20,8 +20,8 @@ from cryptography import x509
 
 from bench.live import LiveCluster, attempt, free_port_base
 from shardkv.client import ShardClerk, ShardKVError, Tls
-from shardkv.local.processes import Process
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
+from shardkv_ops.local.processes import Process
 from tests.helpers.waiting import until
 from tests.wire.certificates import certify, flags, serial_of, signed_again, write_revocations
 

@@ -4,9 +4,9 @@ import ssl
 
 import pytest
 
-from shardkv.admin.access.issuers import Issuers, Trust
 from shardkv.wire.security.certificate_checks import DefectKind, client_defect, server_defect
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
+from shardkv_ops.admin.access.issuers import Issuers, Trust
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, new_user, revocation_list, write_files
 from tests.wire.tls_process import REPLICA, Process
 

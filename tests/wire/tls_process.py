@@ -4,11 +4,11 @@ import asyncio
 import time
 from contextlib import suppress
 
-from shardkv.observe.exporting.certificates import certificate_metrics
-from shardkv.observe.symptoms.tls_problems import tls_problems
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.certificate_checks import Holder
 from shardkv.wire.security.tls import TlsFiles
+from shardkv_ops.observe.exporting.certificates import certificate_metrics
+from shardkv_ops.observe.symptoms.tls_problems import tls_problems
 from tests.wire.own_ca import new_ca, new_leaf, write_files
 
 ROOT, OTHER = new_ca("root"), new_ca("other")

@@ -1,7 +1,7 @@
 """The call `node.users`, by which the controllers' leader learns whether a process enforces a change of users.
 
 Every kind of process serves it. The reply is a status with only a few fields, so that a poll of a large cluster
-is cheap. `shardkv/process/cluster_wide/users_wait.py` has the caller's side.
+is cheap. `shardkv_ops/process/cluster_wide/users_wait.py` has the caller's side.
 """
 
 from collections.abc import Awaitable, Callable

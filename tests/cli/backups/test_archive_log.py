@@ -3,7 +3,7 @@
 import logging
 import re
 
-from shardkv.cli.backups.archive_log import log_note, logging_with_times
+from shardkv_addons.backup.cli.archive_log import log_note, logging_with_times
 
 
 def test_notes_and_warnings_begin_with_their_time(capsys):

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.backups import backup, restore
-from shardkv.cli.backups.restore_options import SCRATCH_PREFIX, scratch_directory
-from shardkv.cli.main import main
+from shardkv_addons.backup.cli import backup, restore
+from shardkv_addons.backup.cli.restore_options import SCRATCH_PREFIX, scratch_directory
+from shardkv_ops.cli.main import main
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 
 HOLD_DATA = """
 import sys
-from shardkv.cli.backups.restore_options import scratch_directory
+from shardkv_addons.backup.cli.restore_options import scratch_directory
 with scratch_directory(sys.argv[1]) as directory:
     (directory / "data").write_text("decrypted")
     print(directory, flush=True)

@@ -9,11 +9,11 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.data import history
-from shardkv.cli.main import main
-from shardkv.cli.shared import times
 from shardkv.client.change_history.pager import PastChange
 from shardkv.shardctrler.shard_map import Retention
+from shardkv_ops.cli.data import history
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared import times
 from tests.doubles import admin_session
 
 MONTH = Retention((b"a/",), 720 * 60, 5000 * 10**6)

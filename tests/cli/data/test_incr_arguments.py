@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv import ShardClerk
-from shardkv.cli.main import main
+from shardkv_ops.cli.main import main
 from tests.doubles import double_of
 from tests.helpers.refusals import assert_refused
 
@@ -14,7 +14,7 @@ from tests.helpers.refusals import assert_refused
 @pytest.fixture
 def clerk():
     clerk = double_of(ShardClerk, incr=lambda key, by, ttl: by)
-    with mock.patch("shardkv.cli.data.keys.open_clerk", autospec=True) as open_clerk:
+    with mock.patch("shardkv_ops.cli.data.keys.open_clerk", autospec=True) as open_clerk:
         open_clerk.return_value.__enter__.return_value = clerk
         yield clerk
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from shardkv import ShardClerk
-from shardkv.cli.data import lock_supervisor
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.util.platform import process_table
+from shardkv_ops.cli.data import lock_supervisor
 
 
 def start(cluster: ThrowawayCluster, *arguments: str, **more: Any) -> subprocess.Popen[str]:

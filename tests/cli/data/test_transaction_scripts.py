@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.data.transactions import STATEMENTS, parse_line, split_words
+from shardkv_ops.cli.data.transactions import STATEMENTS, parse_line, split_words
 
 
 @given(st.text("ab \t'\"\\\u00a0", max_size=12))
@@ -32,7 +32,7 @@ def test_a_comment_begins_where_a_word_would() -> None:
 @pytest.mark.processes
 def test_a_script_has_its_own_bytes_whatever_the_terminal_s_encoding_is() -> None:
     program = "\n".join((
-        "from shardkv.cli.data.transactions import STATEMENTS, parse_line",
+        "from shardkv_ops.cli.data.transactions import STATEMENTS, parse_line",
         "STATEMENTS['put'] = (lambda steps, *said: print(*said), 'KEY VALUE')",
         "parse_line(None, 'put gr\\xfc\\xdfe \\udcff')",
     ))  # fmt: skip

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv import Login, ShardClerk
-from shardkv.cli.main import main
 from shardkv.client.undo import plan
 from shardkv.testing import ThrowawayCluster
+from shardkv_ops.cli.main import main
 from tests.cli.commands import forget
 from tests.helpers.timing import next_millisecond
 
@@ -77,7 +77,7 @@ def test_the_command_previews_writes_and_can_be_repeated():
             # The command prints its period between the check and the first write.
             repeated = f"undo app/ --since {mistake} --yes"
             overtake = mock.Mock(side_effect=lambda *_, **__: clerk.put("app/new", "x"))
-            with mock.patch("shardkv.cli.data.undo.print_line", overtake):
+            with mock.patch("shardkv_ops.cli.data.undo.print_line", overtake):
                 overtaken = run(repeated, "app")
             assert overtaken.exit_code == 1 and "has stopped after 0 keys" in overtaken.stderr
             assert run(repeated, "app").exit_code == 0 and clerk.get("app/new") is None

@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.source import open_view
 from shardkv.shardctrler.server import OPTIONS as CONTROLLER_OPTIONS
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
 from shardkv.wire.rpc.status import fetch_status
+from shardkv_addons.backup.source import open_view
 from tests.cli.operate.status_output import CAN_STOP
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
@@ -103,7 +103,7 @@ async def test_a_group_that_left_long_ago_is_queried_only_while_it_may_be_needed
         await world.start_all()
         await world.settle()
         await asyncio.sleep(10)
-        with mock.patch("shardkv.observe.collecting.overview.fetch_status", wraps=fetch_status) as ask:
+        with mock.patch("shardkv_ops.observe.collecting.overview.fetch_status", wraps=fetch_status) as ask:
             assert "left" not in (await console.type("status")).stdout
         assert {call.args[1] for call in ask.call_args_list} == {world.of(0)[0].address, world.of(1)[0].address}
 

@@ -6,13 +6,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.backups.archiving import ArchiveRunner
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.source import wall_clocks
-from shardkv.observe.collecting.backup_times import inherit_from_peers, report_backup
 from shardkv.server.backups import BackupService
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.status import ReplicaStatus
+from shardkv_addons.backup.admin.archiving import ArchiveRunner
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.source import wall_clocks
+from shardkv_ops.observe.collecting.backup_times import inherit_from_peers, report_backup
 from tests.backup.in_memory import InMemory
 from tests.cli.operate.status_output import CAN_STOP
 from tests.sim.backups.archiver import Reports, SlowMigrations

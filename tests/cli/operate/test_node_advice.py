@@ -6,13 +6,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.errors import UNREACHABLE
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING, Plan
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import START_SECONDS, HostedReplica, NodeReport
 from shardkv.wire.util.address import host_of
+from shardkv_ops.admin.errors import UNREACHABLE
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.diagnosis import problems
 from tests.cli.operate.status_output import problem_lines, status
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from shardkv.observe.diagnosing.diagnosis import notes
-from shardkv.observe.symptoms.replica_problems import NOTE_LIFETIME_MS, corruption_problems, replica_notes
-from shardkv.process.serving.wiring import with_relative_path
 from shardkv.raft.errors import CorruptState
 from shardkv.shardctrler.balance.state import HOUR_MS
 from shardkv.shardctrler.shard_map import Config
 from shardkv.storage.tables import classify_error, describe_corruption
 from shardkv.wire.status import Damage, ReplicaStatus
+from shardkv_ops.observe.diagnosing.diagnosis import notes
+from shardkv_ops.observe.symptoms.replica_problems import NOTE_LIFETIME_MS, corruption_problems, replica_notes
+from shardkv_ops.process.serving.wiring import with_relative_path
 from tests.observe.statuses import overview_of
 
 NOW = 10 * NOTE_LIFETIME_MS

@@ -5,18 +5,18 @@ import re
 
 import pytest
 
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.diagnosis import diagnose_controllers, problems
-from shardkv.observe.diagnosing.node_advice import machine_problems
-from shardkv.observe.diagnosing.node_summary import REVOKED_ADVICE, node_notes, node_problems
-from shardkv.observe.diagnosing.recovery_advice import rebuild_problems
-from shardkv.observe.symptoms.pods import Pod, pod_of
-from shardkv.observe.symptoms.replica_problems import ProblemKind, replica_problems
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import USERS_IN_DOUBT, Code, Rejection
 from shardkv.wire.status import START_SECONDS, DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.diagnosis import diagnose_controllers, problems
+from shardkv_ops.observe.diagnosing.node_advice import machine_problems
+from shardkv_ops.observe.diagnosing.node_summary import REVOKED_ADVICE, node_notes, node_problems
+from shardkv_ops.observe.diagnosing.recovery_advice import rebuild_problems
+from shardkv_ops.observe.symptoms.pods import Pod, pod_of
+from shardkv_ops.observe.symptoms.replica_problems import ProblemKind, replica_problems
 from tests.cli.operate.status_output import problem_lines, status
 from tests.helpers.cases import cases
 from tests.sim.nodes.machine import FIRST_PORT

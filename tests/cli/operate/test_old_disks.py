@@ -4,8 +4,11 @@ from itertools import combinations_with_replacement, product
 
 import pytest
 
-from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.old_disks import (
+from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList, NodeStatus
+from shardkv.shardctrler.shard_map import Config
+from shardkv.wire.status import NodeReport, ReplicaStatus
+from shardkv_ops.observe.collecting.overview import Overview
+from shardkv_ops.observe.diagnosing.old_disks import (
     OldDisk,
     abandoned_disk_advice,
     empty_node_advice,
@@ -13,10 +16,7 @@ from shardkv.observe.diagnosing.old_disks import (
     listed_disk,
     silent_node_advice,
 )
-from shardkv.observe.symptoms.pods import Pod
-from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList, NodeStatus
-from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.status import NodeReport, ReplicaStatus
+from shardkv_ops.observe.symptoms.pods import Pod
 
 HEALTHY, LEADERLESS = 1, 2  # These are groups.
 ABANDONED = 9  # This is a replica that `recover` has given up.

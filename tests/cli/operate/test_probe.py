@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.cli.operate import probe
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.util import ready_probe
+from shardkv_ops.cli.operate import probe
 
 pytestmark = pytest.mark.versions
 

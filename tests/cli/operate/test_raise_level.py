@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.errors import UNREACHABLE
-from shardkv.admin.members.levels import raise_levels
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv_ops.admin.errors import UNREACHABLE
+from shardkv_ops.admin.members.levels import raise_levels
 from tests.observe.large_cluster import LargeCluster
 
 

@@ -11,14 +11,6 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin.members import file_owner, recovery
-from shardkv.admin.members.file_owner import as_owner_of
-from shardkv.admin.members.stored_members import READ_ATTEMPTS, UnlockedDirectory, read_stored_log
-from shardkv.cli.main import main
-from shardkv.process.directory.identity import Identity, claim_directory, read_identity
-from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
-from shardkv.process.file_names import NODE_FILE
-from shardkv.process.serving.wiring import ROCKS
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.integrity.corruption import CORRUPTION_FILE
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
@@ -29,6 +21,14 @@ from shardkv.state import commands
 from shardkv.storage import tables
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv.features import Feature
+from shardkv_ops.admin.members import file_owner, recovery
+from shardkv_ops.admin.members.file_owner import as_owner_of
+from shardkv_ops.admin.members.stored_members import READ_ATTEMPTS, UnlockedDirectory, read_stored_log
+from shardkv_ops.cli.main import main
+from shardkv_ops.process.directory.identity import Identity, claim_directory, read_identity
+from shardkv_ops.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
+from shardkv_ops.process.file_names import NODE_FILE
+from shardkv_ops.process.serving.wiring import ROCKS
 from tests.helpers.refusals import assert_refused
 
 

@@ -9,10 +9,10 @@ from time import monotonic, sleep
 
 import pytest
 
-from shardkv.local.ports import free_port_base
-from shardkv.local.processes import Process
-from shardkv.process.secret_file import fresh_secret, write_secrets
 from shardkv.testing import SHARDKV, ThrowawayCluster
+from shardkv_ops.local.ports import free_port_base
+from shardkv_ops.local.processes import Process
+from shardkv_ops.process.secret_file import fresh_secret, write_secrets
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import HostedReplica, NodeReport
+from shardkv_ops.observe.diagnosing.diagnosis import problems
 from tests.observe.statuses import overview_of
 
 DAMAGE = {"state_lost": True, "found": 1, "history": [{"file": "000008.sst", "why": "W", "found_ms": 1}]}

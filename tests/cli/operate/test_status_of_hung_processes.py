@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.diagnosing.diagnosis import problems
-from shardkv.observe.symptoms.replica_problems import MAX_LAG_ENTRIES
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import HostedReplica, NodeReport
+from shardkv_ops.observe.diagnosing.diagnosis import problems
+from shardkv_ops.observe.symptoms.replica_problems import MAX_LAG_ENTRIES
 from tests.observe.statuses import overview_of
 from tests.shardctrler.node_scenes import one_group
 from tests.sim.nodes.node_world import with_nodes

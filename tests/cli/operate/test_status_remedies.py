@@ -18,17 +18,7 @@ from click.testing import Result
 
 from shardkv.access.accounts import AccountsFollower
 from shardkv.access.authorizer import AccessControl
-from shardkv.admin.errors import UNREACHABLE, Failed
-from shardkv.admin.local.startup import check_needs_no_rebuild
-from shardkv.backup.restoring import cluster_writer
 from shardkv.client import OutcomeUnknown
-from shardkv.observe.collecting.backup_times import BackupTimes, announce_periods
-from shardkv.observe.collecting.double_owners import add_double_owners
-from shardkv.observe.diagnosing import diagnosis
-from shardkv.observe.symptoms import replica_problems
-from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
-from shardkv.process.secret_file import fresh_secret
-from shardkv.process.serving.listeners import Listeners
 from shardkv.raft.integrity.corruption import SUSPECT_DISK_EVENTS
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.space import Space
@@ -41,6 +31,16 @@ from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.status import START_SECONDS, ReplicaStatus
 from shardkv.wire.util.address import host_of
+from shardkv_addons.backup.restoring import cluster_writer
+from shardkv_ops.admin.errors import UNREACHABLE, Failed
+from shardkv_ops.admin.local.startup import check_needs_no_rebuild
+from shardkv_ops.observe.collecting.backup_times import BackupTimes, announce_periods
+from shardkv_ops.observe.collecting.double_owners import add_double_owners
+from shardkv_ops.observe.diagnosing import diagnosis
+from shardkv_ops.observe.symptoms import replica_problems
+from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
+from shardkv_ops.process.secret_file import fresh_secret
+from shardkv_ops.process.serving.listeners import Listeners
 from tests.backup.restoring import interrupted_restore
 from tests.cluster.sharded_data import fill, shards_of
 from tests.doubles import inline

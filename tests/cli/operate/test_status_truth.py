@@ -6,12 +6,12 @@ import re
 
 import pytest
 
-from shardkv.admin.errors import REJECTED
-from shardkv.observe.diagnosing.diagnosis import problems
-from shardkv.observe.diagnosing.last_resort import is_new_and_unneeded, may_give_up
-from shardkv.observe.diagnosing.verdict import health_json
-from shardkv.observe.symptoms.replica_problems import LATER_ADVICE, no_leader_problem, restart_advice
 from shardkv.wire.status import START_SECONDS, Members, ReplicaStatus
+from shardkv_ops.admin.errors import REJECTED
+from shardkv_ops.observe.diagnosing.diagnosis import problems
+from shardkv_ops.observe.diagnosing.last_resort import is_new_and_unneeded, may_give_up
+from shardkv_ops.observe.diagnosing.verdict import health_json
+from shardkv_ops.observe.symptoms.replica_problems import LATER_ADVICE, no_leader_problem, restart_advice
 from tests.cli.operate.status_output import status
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from shardkv.cli.shared.options import run_async
+from shardkv_ops.cli.shared.options import run_async
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 

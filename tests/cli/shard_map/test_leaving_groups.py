@@ -8,13 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.creation.create import Backup
 from shardkv.client.errors import ChangesLost
-from shardkv.observe.collecting.overview import fetch_overview
-from shardkv.process.cluster_wide.preflight import PreflightChecks
-from shardkv.process.cluster_wide.process_list import list_departed
-from shardkv.process.cluster_wide.secret_renewal import RotationFailed, _all_process_addresses
-from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -22,8 +16,14 @@ from shardkv.shardctrler.features import FLOOR
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.server import OPTIONS
 from shardkv.shardctrler.shard_map import Group
-from shardkv.web.document import page_json
 from shardkv.wire.calls import ok_reply
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.web.document import page_json
+from shardkv_ops.observe.collecting.overview import fetch_overview
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
+from shardkv_ops.process.cluster_wide.process_list import list_departed
+from shardkv_ops.process.cluster_wide.secret_renewal import RotationFailed, _all_process_addresses
+from shardkv_ops.process.cluster_wide.users_wait import UsersWait
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.cluster.sharded_data import all_there, fill

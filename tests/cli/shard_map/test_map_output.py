@@ -5,11 +5,11 @@ import asyncio
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.shard_map import balancing, map_history, query
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.nodes_pb2 import NodeEvent
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import BalancerStatus
+from shardkv_ops.cli.shard_map import balancing, map_history, query
 from tests.doubles import admin_session
 
 

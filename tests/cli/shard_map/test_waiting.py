@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.admin.shard_map.map_wait import MapWait
-from shardkv.observe.collecting.overview import AwaitedShards
-from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
 from shardkv.shardctrler.shard_map import Config, Group, Shard
+from shardkv_ops.admin.shard_map.map_wait import MapWait
+from shardkv_ops.observe.collecting.overview import AwaitedShards
+from shardkv_ops.observe.diagnosing.migrations import MoveProgress, describe_migrations
 from tests.helpers.cases import cases
 from tests.observe.statuses import overview_of
 from tests.sim import loop

@@ -5,9 +5,9 @@ import json
 import click
 import pytest
 
-from shardkv.cli.backups.archive import archive
-from shardkv.cli.run.node import node
-from shardkv.cli.run.serve import controller, group
+from shardkv_addons.backup.cli.archive import archive
+from shardkv_ops.cli.run.node import node
+from shardkv_ops.cli.run.serve import controller, group
 
 REQUIRED = {
     node: {"address": "a", "join": "a:1", "data": "d"},

@@ -9,12 +9,12 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.main import main
-from shardkv.cli.shared.first_contact import fail_on_rejected_certificate
-from shardkv.process.certificates import Authority
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import CertificateRejected, Code, HandshakeFailed, Unreachable, reject
 from shardkv.wire.rpc.interface import Dialer
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared.first_contact import fail_on_rejected_certificate
+from shardkv_ops.process.certificates import Authority
 from tests.sim.loop import run
 from tests.wire.certificates import certified, expire, flags
 
@@ -110,7 +110,7 @@ def test_an_expired_certificate_ends_the_call_in_spite_of_a_given_timeout(tls):
 )
 def test_a_command_names_the_defect_with_the_status_and_kind_of_a_timeout(command, kind, tls, monkeypatch):
     expire(tls.cert, tls.ca.parent)
-    monkeypatch.setattr("shardkv.cli.shared.first_contact.REJECTION_SECONDS", 0.0)
+    monkeypatch.setattr("shardkv_ops.cli.shared.first_contact.REJECTION_SECONDS", 0.0)
     for module in ("cli.shared.session", "client._sync.driver"):
         monkeypatch.setattr(f"shardkv.{module}.TcpDialer", lambda **_: Controllers([[OURS]]))
     options = ["--controllers", "c0:1", "--timeout", "1h", "-o", "json", *flags(tls)]

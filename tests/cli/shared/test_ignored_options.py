@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin.errors import Failed
-from shardkv.cli.main import main
-from shardkv.cli.shared.common import handle_errors
-from shardkv.cli.shared.ignored_options import IGNORED_WHEN
-from shardkv.cli.shared.options import find_login
-from shardkv.process.certificates import Authority
-from shardkv.process.secret_file import fresh_secret, write_secrets
 from shardkv.wire.security.auth import NodeName
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared.common import handle_errors
+from shardkv_ops.cli.shared.ignored_options import IGNORED_WHEN
+from shardkv_ops.cli.shared.options import find_login
+from shardkv_ops.process.certificates import Authority
+from shardkv_ops.process.secret_file import fresh_secret, write_secrets
 from tests.cli.commands import CLOSED_ADDRESS, COMMANDS, forget
 from tests.wire.certificates import certified, flags
 
@@ -130,7 +130,7 @@ def test_the_local_secret_does_not_silently_override_a_certificate(tmp_path):
 
 
 def test_a_server_warns_if_an_admins_variable_overrides_its_file(monkeypatch):
-    monkeypatch.setattr("shardkv.cli.run.serve._run", lambda options: None)
+    monkeypatch.setattr("shardkv_ops.cli.run.serve._run", lambda options: None)
     line = f"{CONTROLLER} --config server.toml"
     assert "tls-ca in the file of --config is ignored" in stderr_of(f"TLS_CA=data/secret {line}")
     assert not stderr_of(f"TLS_CA=token CONTROLLER_LOG_LEVEL=INFO {line}")
@@ -138,7 +138,7 @@ def test_a_server_warns_if_an_admins_variable_overrides_its_file(monkeypatch):
 
 def test_a_server_uses_only_the_secret_of_a_local_cluster_by_default(monkeypatch):
     started = []
-    monkeypatch.setattr("shardkv.cli.run.serve.run", started.append)
+    monkeypatch.setattr("shardkv_ops.cli.run.serve.run", started.append)
     assert not stderr_of(CONTROLLER)
     Path("data/cluster.json").unlink()
     assert "secret is ignored outside" in stderr_of(CONTROLLER)
@@ -162,6 +162,6 @@ def test_bench_says_which_workload_wins(options, warning, monkeypatch):
     def stop_here(*_):
         raise Failed("far enough")
 
-    monkeypatch.setattr("shardkv.cli.measure.bench._query_map", stop_here)
+    monkeypatch.setattr("shardkv_addons.benchmark.cli.bench._query_map", stop_here)
     stderr = stderr_of(f"bench {options}", status=1)
     assert warning in stderr and stderr.count("ignored") == bool(warning)

@@ -7,12 +7,12 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
-from shardkv.cli.operate.status_table import _size_cell
-from shardkv.cli.operate.top import Screen
-from shardkv.cli.shared import output
-from shardkv.cli.shared.layout import lay_out_table, wrap_advice
-from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.wire.status import ReplicaStatus, ShardStatus
+from shardkv_ops.cli.operate.status_table import _size_cell
+from shardkv_ops.cli.operate.top import Screen
+from shardkv_ops.cli.shared import output
+from shardkv_ops.cli.shared.layout import lay_out_table, wrap_advice
+from shardkv_ops.observe.collecting.group_load import LoadTracker
 from tests.sim.world import in_world
 
 ADDRESSES = [

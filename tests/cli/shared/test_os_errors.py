@@ -8,14 +8,14 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from shardkv.admin.errors import explain_error
-from shardkv.cli.main import main
-from shardkv.local.errors import ClusterError
-from shardkv.local.ports import check_free
-from shardkv.local.processes import Process
-from shardkv.process.serving import run
 from shardkv.raft.errors import CorruptState
 from shardkv.storage.tables import classify_error, is_in_use
+from shardkv_ops.admin.errors import explain_error
+from shardkv_ops.cli.main import main
+from shardkv_ops.local.errors import ClusterError
+from shardkv_ops.local.ports import check_free
+from shardkv_ops.local.processes import Process
+from shardkv_ops.process.serving import run
 
 CAUSES = {
     errno.EACCES: "owner and the permissions",

@@ -9,13 +9,13 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.backups.backup import put_back_command as put_back
-from shardkv.cli.main import main
-from shardkv.cli.shard_map.rebuild_preview import put_back_command
-from shardkv.cli.shared.key_ranges import parse_range
-from shardkv.cli.shared.output import format_bytes
 from shardkv.testing import SHARDKV
 from shardkv.wire.util.key_text import escape_key, unescape_key
+from shardkv_addons.backup.cli.backup import put_back_command as put_back
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shard_map.rebuild_preview import put_back_command
+from shardkv_ops.cli.shared.key_ranges import parse_range
+from shardkv_ops.cli.shared.output import format_bytes
 from tests.cli.commands import run
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world

@@ -6,10 +6,10 @@ import threading
 
 import pytest
 
-from shardkv.admin.errors import Failed
-from shardkv.cli.backups.backup_options import counting_bytes
-from shardkv.cli.shared import progress
-from shardkv.cli.shared.progress import Progress, counting_keys
+from shardkv_addons.backup.cli.backup_options import counting_bytes
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.cli.shared import progress
+from shardkv_ops.cli.shared.progress import Progress, counting_keys
 from tests.helpers.waiting import until
 
 

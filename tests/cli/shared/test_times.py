@@ -8,16 +8,16 @@ from random import Random
 import click
 import pytest
 
-from shardkv.cli.backups.backup import backup
-from shardkv.cli.backups.restore import restore
-from shardkv.cli.data.history import history
-from shardkv.cli.data.undo import undo
-from shardkv.cli.shared.times import TimeOption
 from shardkv.client.change_history.pager import to_wall_ms
-from shardkv.observe.exporting.log_output import TEXT_FORMAT, JsonFormatter, TextFormatter
-from shardkv.observe.symptoms.replica_problems import replica_notes
 from shardkv.wire.status import LogCut, ReplicaStatus
 from shardkv.wire.util.text import format_time
+from shardkv_addons.backup.cli.backup import backup
+from shardkv_addons.backup.cli.restore import restore
+from shardkv_ops.cli.data.history import history
+from shardkv_ops.cli.data.undo import undo
+from shardkv_ops.cli.shared.times import TimeOption
+from shardkv_ops.observe.exporting.log_output import TEXT_FORMAT, JsonFormatter, TextFormatter
+from shardkv_ops.observe.symptoms.replica_problems import replica_notes
 from tests.check.sources import ROOT
 
 OPTIONS = [
@@ -89,10 +89,10 @@ def test_no_source_file_formats_a_local_time():
     local = re.compile(r"\.astimezone\(\)|time\.(localtime|ctime|asctime)\(|Date\(.*\)\.toLocale")
     found = [
         path.relative_to(ROOT).as_posix()
-        for package in ("wire", "raft", "shardctrler", "client", "shardkv")
+        for package in ("wire", "raft", "shardctrler", "client", "shardkv", "shardkv_ops", "shardkv_addons")
         for path in (ROOT / package).rglob("*")
         if path.suffix in (".py", ".js") and local.search(path.read_text())
     ]
-    assert found == ["client/change_history/pager.py", "shardkv/cli/shared/times.py"], (
+    assert found == ["client/change_history/pager.py", "shardkv_ops/cli/shared/times.py"], (
         "only the warnings about a missing zone may"
     )

@@ -4,8 +4,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.cli.shared.progress import Progress
-from shardkv.cli.shared.waiting import show_waiting
+from shardkv_ops.cli.shared.progress import Progress
+from shardkv_ops.cli.shared.waiting import show_waiting
 from tests.observe.two_groups import cluster, leader, row
 
 
@@ -36,6 +36,6 @@ def test_a_shard_that_its_old_group_still_serves_is_not_called_unserved(capsys):
 def test_a_countdown_alone_does_not_repeat_a_progress_line_early(text, lines, capsys):
     progress = Progress("json")
     for now in range(0, 12, 2):
-        with mock.patch("shardkv.cli.shared.progress.time.monotonic", return_value=now):
+        with mock.patch("shardkv_ops.cli.shared.progress.time.monotonic", return_value=now):
             progress.show(text.format(1800 - now))
     assert len(capsys.readouterr().err.splitlines()) == lines

@@ -13,7 +13,6 @@ from unittest import mock
 import pytest
 import redis
 
-from shardkv.backup.restoring.put_back import put_back
 from shardkv.client import (
     AsyncShardClerk,
     KeyTooLarge,
@@ -26,10 +25,11 @@ from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client.core.limits import BUILDER_WAIT_SECONDS, FRESH_SECONDS
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
-from shardkv.local.ports import free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.frames import Limits
+from shardkv_addons.backup.restoring.put_back import put_back
+from shardkv_ops.local.ports import free_port_base
 from tests.client.one_group import OneGroup
 from tests.sim import loop
 from tests.sim.world import World, in_world

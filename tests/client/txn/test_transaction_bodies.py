@@ -13,8 +13,6 @@ from click.testing import CliRunner, Result
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.cli.data import transactions as cli_transactions
-from shardkv.cli.main import main
 from shardkv.client import (
     AsyncShardClerk,
     KeyTooLarge,
@@ -35,6 +33,8 @@ from shardkv.shardctrler.shard_map import inside
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, PUT, Limits, Status
+from shardkv_ops.cli.data import transactions as cli_transactions
+from shardkv_ops.cli.main import main
 from tests.client.one_group import DONE, LATE, OneGroup
 from tests.helpers.refusals import assert_refused
 from tests.server.four_shards import A, B, C, D, against_one_group

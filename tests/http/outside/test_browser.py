@@ -17,7 +17,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from selenium import webdriver
 
-from shardkv.local.ports import free_port_base
+from shardkv_ops.local.ports import free_port_base
 from tests.helpers.waiting import until
 from tests.http.clients import http_proxy
 

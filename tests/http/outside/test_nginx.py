@@ -13,7 +13,7 @@ from threading import Thread
 
 import pytest
 
-from shardkv.local.ports import free_port_base
+from shardkv_ops.local.ports import free_port_base
 from tests.helpers.waiting import until
 from tests.http.clients import Client, http_proxy
 

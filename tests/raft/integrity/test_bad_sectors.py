@@ -13,8 +13,6 @@ from random import Random
 
 import pytest
 
-from shardkv.process.directory.identity import read_identity
-from shardkv.process.file_names import IDENTITY
 from shardkv.raft.disk import UNREADABLE_ERRNOS, RealDirectory, Unreadable
 from shardkv.raft.errors import CorruptLog, CorruptState, WrongDirectory
 from shardkv.raft.integrity.corruption import CORRUPTION_FILE, CorruptionHistory
@@ -25,6 +23,8 @@ from shardkv.raft.wal import open_wal
 from shardkv.storage.checksums import Scrub
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import classify_error, no_throttle
+from shardkv_ops.process.directory.identity import read_identity
+from shardkv_ops.process.file_names import IDENTITY
 from tests.helpers import bad_sectors
 from tests.helpers.bad_sectors import BadSectors
 from tests.helpers.waiting import until

@@ -8,13 +8,13 @@ from random import Random
 
 import pytest
 
-from shardkv.observe.symptoms.replica_problems import replica_notes
-from shardkv.process.directory.identity import Identity, claim_directory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog
 from shardkv.raft.monitoring import status as raft_status
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import open_wal
+from shardkv_ops.observe.symptoms.replica_problems import replica_notes
+from shardkv_ops.process.directory.identity import Identity, claim_directory
 from tests.sim.environment.disk import last_batch
 from tests.sim.raft.group import RaftWorld, in_world
 

@@ -9,7 +9,6 @@ from random import Random
 
 import pytest
 
-from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.raft.catch_up.snapshot import SnapshotSource
 from shardkv.raft.errors import CorruptState, NotLeader, StorageError
 from shardkv.raft.integrity.corruption import CORRUPTION_FILE, SUSPECT_DISK_EVENTS, CorruptionHistory
@@ -17,6 +16,7 @@ from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE
 from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.monitoring.status import corruption_status
 from shardkv.raft.protocol.membership import Membership
+from shardkv_ops.observe.diagnosing.diagnosis import notes, problems
 from tests.helpers.cases import cases
 from tests.raft.integrity.repairs import fill, history_of
 from tests.sim import loop

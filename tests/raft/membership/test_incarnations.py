@@ -8,9 +8,6 @@ from typing import Any
 
 import pytest
 
-from shardkv.process.directory import identity
-from shardkv.process.directory.identity import Identity
-from shardkv.process.file_names import IDENTITY
 from shardkv.raft.errors import Busy, NotLeader, PeerFault, Stopped, WrongDirectory, WrongMembers
 from shardkv.raft.membership.incarnations import RECORD_DELAY_TICKS, IncarnationTracker, tick
 from shardkv.raft.membership.reconfigure import reconfigure
@@ -25,6 +22,9 @@ from shardkv.raft.protocol.messages import (
     RequestVoteReply,
 )
 from shardkv.raft.protocol.ready import Options
+from shardkv_ops.process.directory import identity
+from shardkv_ops.process.directory.identity import Identity
+from shardkv_ops.process.file_names import IDENTITY
 from tests.helpers.cases import cases
 from tests.raft.envelopes import ASK, HEARTBEAT, THREE, envelope, known
 from tests.sim.environment.disk import SimDisk

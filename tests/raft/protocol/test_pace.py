@@ -6,7 +6,6 @@ from math import inf
 import pytest
 from click.testing import CliRunner
 
-from shardkv.cli.run import serve
 from shardkv.raft import transport
 from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.bulk import MIN_BULK_BYTES, BulkTraffic
@@ -15,6 +14,7 @@ from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVo
 from shardkv.raft.protocol.ready import DriverHealth
 from shardkv.raft.protocol.state import Candidate
 from shardkv.raft.protocol.waits import RoundTrips, Wait
+from shardkv_ops.cli.run import serve
 from tests.raft.protocol.bare import TICK, Core
 from tests.raft.protocol.judged_leader import Judged, count_probes, record
 

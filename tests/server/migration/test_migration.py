@@ -9,9 +9,6 @@ from contextlib import contextmanager
 import pytest
 
 from shardkv import shardkv_pb2
-from shardkv.observe.collecting.overview import fetch_overview
-from shardkv.observe.diagnosing.diagnosis import problems, unserved_reasons
-from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.raft.protocol.space import Space
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.service import MigrationService
@@ -21,6 +18,9 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.state import commands
 from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Unreachable
+from shardkv_ops.observe.collecting.overview import fetch_overview
+from shardkv_ops.observe.diagnosing.diagnosis import problems, unserved_reasons
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
 from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually

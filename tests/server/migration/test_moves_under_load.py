@@ -7,7 +7,6 @@ import pytest
 
 from shardkv.client.core.requests import DEFAULT_TIMEOUT
 from shardkv.client.core.transport import replies
-from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.raft.protocol.space import Space
 from shardkv.server.migration.service import MigrationService
 from shardkv.server.migration.source import start_of
@@ -15,6 +14,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardkv_pb2 import PullRequest, PutRequest
 from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Code, reject
+from shardkv_ops.observe.diagnosing.diagnosis import notes, problems
 from tests.gateway.grpc_world import FrontEnd, service_at
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually

@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.source import open_view
 from shardkv.client import AsyncShardClerk
 from shardkv.raft.replica import Replica
 from shardkv.server.migration import source
@@ -24,6 +23,7 @@ from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import PUT, WRITE, pack_frame, pack_section
 from shardkv.wire.kv.transactions import Body, pack, pack_as_expected, pack_comparison
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, SLICE_MS
+from shardkv_addons.backup.source import open_view
 from tests.sim.world import World, in_world
 from tests.state.one_machine import entry, write
 from tests.state.source_group import Source

@@ -6,13 +6,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin.session import Session
-from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.server.reports import sizes
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state.values import value_in
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, parse_reply
+from shardkv_ops.admin.session import Session
+from shardkv_ops.observe.collecting.group_load import LoadTracker
 from tests.backup.restoring import NEW, restore
 from tests.sim.world import World, in_world
 

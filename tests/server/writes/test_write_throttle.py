@@ -6,7 +6,6 @@ from itertools import count
 
 import pytest
 
-from shardkv.observe.symptoms.slow_parts import slow_notes
 from shardkv.raft.errors import Busy
 from shardkv.server.throttle import (
     MAX_WAIT_SECONDS,
@@ -19,6 +18,7 @@ from shardkv.server.throttle import (
 )
 from shardkv.wire.kv.frames import NO_SESSION, PUT, WRITE, pack_frame, pack_section, read_header
 from shardkv.wire.status import ReplicaStatus, SlowedWrites
+from shardkv_ops.observe.symptoms.slow_parts import slow_notes
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 

@@ -14,16 +14,16 @@ from fnmatch import fnmatch
 from pathlib import Path
 from random import Random
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.entry_times import WINDOW_MS
-from shardkv.backup.manifest import BackupError
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, choose_restore_point
-from shardkv.cli.backups.restore_options import run_at_complete_time
 from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.wire.kv import frames
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.cli.restore_options import run_at_complete_time
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.history.entry_times import WINDOW_MS
+from shardkv_addons.backup.manifest import BackupError
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.restoring.restore_point import LATEST, RestorePoint, choose_restore_point
 from tests.backup.in_memory import InMemory
 from tests.sim.backups.writers import Model, seconds, true_ms
 from tests.sim.environment.network import CallMessage, SimDialer

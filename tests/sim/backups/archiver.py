@@ -8,15 +8,15 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
-from shardkv.admin.backups.archiving import ArchiveRunner
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.source import CALL_TIMEOUT_SECONDS
-from shardkv.observe.collecting.backup_times import BackupTimes
-from shardkv.observe.symptoms.backup_problems import GRACE_SECONDS, LATE_PERIODS, backup_problems
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup.admin.archiving import ArchiveRunner
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.source import CALL_TIMEOUT_SECONDS
+from shardkv_ops.observe.collecting.backup_times import BackupTimes
+from shardkv_ops.observe.symptoms.backup_problems import GRACE_SECONDS, LATE_PERIODS, backup_problems
 from tests.backup.in_memory import InMemory
 from tests.sim.backups.writers import true_ms
 from tests.sim.environment.network import SimDialer

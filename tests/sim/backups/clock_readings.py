@@ -1,7 +1,7 @@
 """Makes the archiver take *readings*, as earlier releases did for a group without the cluster time.
 
 A reading compares the wall clock of a group's leader with that of the majority. A restore of such an archive
-corrects the leader's entries by them (`shardkv/backup/history/entry_times.py`), and trusts them. So there is
+corrects the leader's entries by them (`shardkv_addons/backup/history/entry_times.py`), and trusts them. So there is
 none in case of doubt.
 """
 
@@ -9,10 +9,10 @@ import asyncio
 from statistics import median_low
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.history.archive import Segment
-from shardkv.backup.history.entry_times import TOLERANCE_MS
-from shardkv.backup.source import read_clocks
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.history.archive import Segment
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS
+from shardkv_addons.backup.source import read_clocks
 
 # A clock that is read late seems to be ahead. Up to this delay, a correct one still counts as correct.
 MAX_DELAY_MS = TOLERANCE_MS // 2

@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Mapping, Sequence
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history.consistent_cut import consistent_cut, events_in
 from shardkv.raft.machine import unstamp
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.state.machine import ShardMachine
+from shardkv_addons.backup.history.consistent_cut import consistent_cut, events_in
 
 
 def check_never_falls(machine: ShardMachine, entries: Sequence[Entry]) -> None:

@@ -4,15 +4,15 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest import mock
 
-from shardkv.observe.collecting.controller_view import ControllerView
-from shardkv.process.cluster_wide.preflight import PreflightChecks
-from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.raft.replica import voters
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.status import ReplicaStatus
+from shardkv_ops.observe.collecting.controller_view import ControllerView
+from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
+from shardkv_ops.process.cluster_wide.users_wait import UsersWait
 
 
 class SimHost:

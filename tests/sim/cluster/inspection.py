@@ -5,8 +5,6 @@ agree.
 import asyncio
 from collections import Counter
 
-from shardkv.observe.collecting.consistency_check import GroupCheck, check_group
-from shardkv.observe.collecting.overview import Overview, fetch_overview
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.server import ControllerServer
@@ -16,6 +14,8 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
 from shardkv.state.values import value_in
 from shardkv.storage.memory import MemoryEngine
+from shardkv_ops.observe.collecting.consistency_check import GroupCheck, check_group
+from shardkv_ops.observe.collecting.overview import Overview, fetch_overview
 from tests.sim.checks.change_log_rules import check_change_log
 from tests.sim.checks.invariants import Invariants
 from tests.sim.checks.timer_rules import check_timers

@@ -8,13 +8,13 @@ from collections import Counter
 from collections.abc import Callable, Collection
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.observe.symptoms.replica_problems import lost_group_advice
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.replica import align_log_with_state
 from shardkv.raft.wal import open_wal
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
+from shardkv_ops.observe.symptoms.replica_problems import lost_group_advice
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.cluster.engine import SimEngine, recover_image
 from tests.sim.environment.disk import SimDisk

@@ -14,7 +14,6 @@ from random import Random
 from typing import Any
 
 from shardkv.client import AsyncShardClerk, ShardKVError
-from shardkv.process.file_names import IDENTITY
 from shardkv.raft.errors import RaftError, StorageError
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.monitoring.status import pace_status
@@ -22,6 +21,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Leader
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.wire.util.tasks import cancel
+from shardkv_ops.process.file_names import IDENTITY
 from tests.sim.checks.durability import DurabilityChecker, read_state
 from tests.sim.environment.disk import last_batch
 from tests.sim.environment.network import NetworkFaults

@@ -4,10 +4,10 @@ import asyncio
 import gc
 from random import Random
 
-from shardkv.node.founding import found_cluster
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.nodes.options import REPLICAS, NodeOptions
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_ops.node.founding import found_cluster
 from tests.sim.environment.network import SimDialer
 from tests.sim.large.data import Data
 from tests.sim.large.groups import CALL_SECONDS, ModelGroup

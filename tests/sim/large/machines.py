@@ -5,13 +5,13 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
-from shardkv.node.agent import NodeAgent
-from shardkv.process.directory.identity import Identity
-from shardkv.process.file_names import IDENTITY
-from shardkv.process.serving import wiring
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes.options import CONTROLLERS
+from shardkv_ops.node.agent import NodeAgent
+from shardkv_ops.process.directory.identity import Identity
+from shardkv_ops.process.file_names import IDENTITY
+from shardkv_ops.process.serving import wiring
 from tests.sim.cluster.hosts import SimControllerHost
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.network import SimDialer, SimTransport
@@ -28,7 +28,7 @@ def _clock_ms():
 
 
 class ModelMachine:
-    """Implements `shardkv/node/agent.py::Machine`."""
+    """Implements `shardkv_ops/node/agent.py::Machine`."""
 
     engine = "memory"
 

@@ -13,12 +13,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
-from shardkv.node.agent import NodeAgent
-from shardkv.process.directory.identity import CannotStart, Identity
-from shardkv.process.file_names import IDENTITY
 from shardkv.raft.protocol.space import Space
 from shardkv.server import feature_levels
 from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv_ops.node.agent import NodeAgent
+from shardkv_ops.process.directory.identity import CannotStart, Identity
+from shardkv_ops.process.file_names import IDENTITY
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import Host
@@ -212,7 +212,11 @@ class SimMachine:
 @cache
 def _modules_with_level():
     """The product's modules that have a name for the groups' highest feature level."""
-    modules = [module for name, module in sys.modules.items() if name.startswith("shardkv.")]
+    modules = [
+        module
+        for name, module in sys.modules.items()
+        if name.startswith(("shardkv.", "shardkv_ops.", "shardkv_addons."))
+    ]
     # The controllers' highest level has the same name, and may have the same number.
     modules = [module for module in modules if not module.__name__.startswith("shardkv.shardctrler.")]
     return [module for module in modules if vars(module).get("LEVEL") == LEVEL]

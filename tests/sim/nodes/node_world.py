@@ -10,12 +10,6 @@ from dataclasses import replace
 from random import Random
 from unittest import mock
 
-from shardkv.node.abandonment import NOTICE_CALLS, QUESTION, Channel
-from shardkv.node.agent import NodeAgent
-from shardkv.node.founding import CannotFound, found_cluster, recover_cluster
-from shardkv.node.readiness import NodeReadiness
-from shardkv.process.directory import recovered_members
-from shardkv.process.directory.identity import CannotStart
 from shardkv.raft.errors import StorageError
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space
@@ -29,6 +23,12 @@ from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, ok_reply, par
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ReplicaStatus
+from shardkv_ops.node.abandonment import NOTICE_CALLS, QUESTION, Channel
+from shardkv_ops.node.agent import NodeAgent
+from shardkv_ops.node.founding import CannotFound, found_cluster, recover_cluster
+from shardkv_ops.node.readiness import NodeReadiness
+from shardkv_ops.process.directory import recovered_members
+from shardkv_ops.process.directory.identity import CannotStart
 from tests.helpers.waiting import eventually
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk

@@ -17,13 +17,13 @@ import grpc
 
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.service import KVService
-from shardkv.http.connection import Connection as HttpConnection
-from shardkv.http.proxy import HttpProxy
-from shardkv.resp.connection import Connection as RedisConnection
-from shardkv.resp.proxy import RedisProxy
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.security.auth import Login
+from shardkv_addons.http.connection import Connection as HttpConnection
+from shardkv_addons.http.proxy import HttpProxy
+from shardkv_addons.resp.connection import Connection as RedisConnection
+from shardkv_addons.resp.proxy import RedisProxy
 from tests.gateway.grpc_world import Context, FrontEnd, RpcFailure, after_attempts
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import Host, world_time

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from math import inf
 
-from shardkv.proxy import logins
-from shardkv.resp import dispatch
-from shardkv.resp.mixed_batch import MIN_UNITS
+from shardkv_addons.proxy import logins
+from shardkv_addons.resp import dispatch
+from shardkv_addons.resp.mixed_batch import MIN_UNITS
 from tests.resp.raw_client import encode_commands
 from tests.sim.shared import model, redis_commands
 from tests.sim.shared.access import User

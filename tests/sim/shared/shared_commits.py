@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from shardkv.resp.key_queues import WaitingCommand
+from shardkv_addons.resp.key_queues import WaitingCommand
 from tests.sim.shared.history import History
 
 SHARED_COMMANDS = "Redis commands that have shared a commit"

@@ -22,20 +22,20 @@ from pathlib import Path
 from random import Random
 from unittest import mock
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.entry_times import TOLERANCE_MS
-from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import BackupError, Manifest
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import LATEST, TargetTime, choose_restore_point
-from shardkv.backup.retention import catalog
 from shardkv.raft.errors import RaftError
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.cluster_time import service as cluster_time
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.wire.kv.features import FLOOR, LEVEL, Feature
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.history.entry_times import TOLERANCE_MS
+from shardkv_addons.backup.history.recovery_window import RecoveryWindows
+from shardkv_addons.backup.manifest import BackupError, Manifest
+from shardkv_addons.backup.restoring.restore import Restore
+from shardkv_addons.backup.restoring.restore_point import LATEST, TargetTime, choose_restore_point
+from shardkv_addons.backup.retention import catalog
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.server.feature_levels import supporting

@@ -21,9 +21,6 @@ from typing import NamedTuple
 from unittest import mock
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.manifest import BackupError
 from shardkv.client.errors import Busy
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
@@ -31,6 +28,9 @@ from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, State
 from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.manifest import BackupError
 from tests.backup.in_memory import InMemory
 from tests.check.linearizability import Operation
 from tests.doubles import inline
@@ -393,7 +393,7 @@ def run_seed(seed: int) -> Counter[str]:
         # An operator who gives up data at once meets more unfinished work than one who waits for the advice.
         mock.patch("shardkv.wire.status.START_SECONDS", 0.0),
         mock.patch("shardkv.shardctrler.server.START_SECONDS", 0.0),
-        mock.patch("shardkv.cli.backups.backup.open_given_store", return_value=scenario.store),
+        mock.patch("shardkv_addons.backup.cli.backup.open_given_store", return_value=scenario.store),
     ):
         return loop.run(scenario.run(), limit=LIMIT_SECONDS, seed=seed)
 

@@ -14,7 +14,7 @@ from random import Random
 from shardkv.client.errors import SessionExpired
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.verify.run import Plan, Verification
+from shardkv_addons.verify.run import Plan, Verification
 from tests.sim import loop
 from tests.sim.environment.network import SimDialer, three_sites
 from tests.sim.faults.strikes import StrikingFaults, short_session_pages

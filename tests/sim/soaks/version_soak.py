@@ -15,12 +15,12 @@ from random import Random
 from tempfile import TemporaryDirectory
 from unittest import mock
 
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.restoring.restore import Restore
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import change_buffer, change_log_reader
 from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_addons.backup.restoring.restore import Restore
 from tests.backup.in_memory import InMemory
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor

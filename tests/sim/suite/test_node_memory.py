@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.node.agent import NodeAgent, read_node_file
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv_ops.node.agent import NodeAgent, read_node_file
 from tests.sim.nodes.node_world import with_nodes
 
 pytestmark = pytest.mark.costly

@@ -4,9 +4,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.process.cluster_wide.secret_renewal import renew
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.wire.security.secret_rotation import RotationFailed
+from shardkv_ops.process.cluster_wide.secret_renewal import renew
 from tests.sim import loop
 from tests.sim.nodes.node_world import NodeWorld, with_nodes
 from tests.sim.nodes.refusals import refusal

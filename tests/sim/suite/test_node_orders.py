@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.process.directory.identity import Identity
-from shardkv.process.file_names import IDENTITY
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import changed
+from shardkv_ops.process.directory.identity import Identity
+from shardkv_ops.process.file_names import IDENTITY
 from tests.sim.environment.disk import SimDisk
 from tests.sim.nodes.node_world import OPTIONS, with_nodes
 from tests.sim.processes import CONTROLLER

@@ -9,10 +9,6 @@ from unittest import mock
 import pytest
 
 from shardkv import shardkv_pb2 as kv
-from shardkv.backup.source import MAX_INDEX
-from shardkv.node import agent, founding
-from shardkv.node.founding import CannotFound, found_cluster, recover_cluster
-from shardkv.process.directory.identity import CannotStart
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
@@ -24,6 +20,10 @@ from shardkv.shardctrler.nodes.state import changed
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.wire.calls import Unreachable, ok_reply, parse_reply
 from shardkv.wire.security.secrets import Verifier
+from shardkv_addons.backup.source import MAX_INDEX
+from shardkv_ops.node import agent, founding
+from shardkv_ops.node.founding import CannotFound, found_cluster, recover_cluster
+from shardkv_ops.process.directory.identity import CannotStart
 from tests.cluster.sharded_data import all_there, fill
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases

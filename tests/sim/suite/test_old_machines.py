@@ -6,13 +6,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.node.abandonment import NoticeReceiver
-from shardkv.process.directory import recovered_members
-from shardkv.process.file_names import RECOVERED_MEMBERS
 from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.shardctrler.nodes.state import directory_name
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.secrets import Verifier
+from shardkv_ops.node.abandonment import NoticeReceiver
+from shardkv_ops.process.directory import recovered_members
+from shardkv_ops.process.file_names import RECOVERED_MEMBERS
 from tests.cli.operate.status_output import problem_lines, status
 from tests.helpers.cases import cases
 from tests.sim import loop

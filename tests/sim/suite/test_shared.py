@@ -13,8 +13,8 @@ from shardkv.client._async.keys import AsyncBatch
 from shardkv.client._async.snapshots import AsyncSnapshot
 from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.mirrors.api import AsyncMirror
-from shardkv.resp.dispatch import COMMANDS
-from shardkv.resp.session import SESSION_COMMANDS
+from shardkv_addons.resp.dispatch import COMMANDS
+from shardkv_addons.resp.session import SESSION_COMMANDS
 from tests.check.sources import ROOT
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.shared.access import GUEST, READER, check_permissions
@@ -83,7 +83,7 @@ def operations_and_called(door):
         )
     if door == "HTTP":
         route = r'"(/v1/[a-z.]+)'
-        server = "".join((ROOT / "shardkv/http" / name).read_text() for name in ("proxy.py", "keys.py"))
+        server = "".join((ROOT / "shardkv_addons/http" / name).read_text() for name in ("proxy.py", "keys.py"))
         return set(re.findall(route, server)), set(re.findall(route, source_of("http_door.py", "observers.py")))
     commands = {name.decode() for name in (*COMMANDS, *SESSION_COMMANDS)}
     return commands, set(re.findall(r'"([A-Z]+)["\s]', source_of("redis_*.py")))

@@ -9,13 +9,13 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.creation.create import Backup
-from shardkv.observe.diagnosing.migrations import describe_migrations
 from shardkv.state.layout import data_key
 from shardkv.state.ownership import DATA
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import read_pairs
+from shardkv_addons.backup.archiving.archiver import Archiver
+from shardkv_addons.backup.creation.create import Backup
+from shardkv_ops.observe.diagnosing.migrations import describe_migrations
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.cluster.sharded_data import rows

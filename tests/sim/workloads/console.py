@@ -13,8 +13,8 @@ from unittest import mock
 
 from click.testing import CliRunner, Result
 
-from shardkv.cli.main import main
-from shardkv.cli.shared import session
+from shardkv_ops.cli.main import main
+from shardkv_ops.cli.shared import session
 from tests.sim.environment.network import SimDialer
 from tests.sim.world import World
 
@@ -42,7 +42,7 @@ class Console:
         with (
             mock.patch.object(session, "run_async", run_on_world_loop),
             mock.patch(
-                "shardkv.cli.backups.restore_options.start_cleaner", nullcontext
+                "shardkv_addons.backup.cli.restore_options.start_cleaner", nullcontext
             ),  # It would be a real process.
             mock.patch.object(session, "TcpDialer", return_value=SimDialer(self.world.network, "console:1")),
         ):

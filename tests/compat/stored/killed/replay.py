@@ -11,10 +11,10 @@ import sys
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from shardkv.process.serving.wiring import RocksStore
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.wal import read_log
 from shardkv.shardctrler.machine import ControllerMachine
+from shardkv_ops.process.serving.wiring import RocksStore
 
 
 def apply_tail(machine, directory):

@@ -1,5 +1,0 @@
-"""Operations on a cluster's data: imports and exports, retained changes and undecided transactions.
-
-It may import `admin/*.py`, `admin/shard_map/`, `backup/`, `client/`, `interchange/`, `observe/`, `shardctrler/`
-and `wire/`.
-"""

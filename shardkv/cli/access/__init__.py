@@ -1,4 +1,0 @@
-"""The commands for certificates, users and quotas. Their rules are in `shardkv/admin/access/`.
-
-It may import `admin/`, `cli/shared/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
-"""

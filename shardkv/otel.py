@@ -1,0 +1,5 @@
+"""The public name of the OpenTelemetry tracing, which is in `shardkv_addons/otel/`. It needs the extra `otel`."""
+
+from shardkv_addons.otel.instrumentor import ShardKVInstrumentor
+
+__all__ = ["ShardKVInstrumentor"]
