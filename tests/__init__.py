@@ -3,23 +3,18 @@
 Begin with `conftest.py`, whose fixtures and settings apply to every test. It fails a test that starts a process
 without a mark such as `processes`. `docs/testing.md` explains the marks, and which test suits which change.
 
-Most folders, and the folders in them, test the package of the same name:
+The tests mirror the three parts of the source, and `make test-part PART=store`, `ops` or `addons` runs those of
+one part. These folders, and the folders in them, test the package of the same name:
 
-    wire/, raft/                the protocols between processes, and consensus
+    wire/, raft/                the store's protocols between processes, and consensus
     storage/, state/, server/   a group's storage engine, state machine and services
-    shardctrler/, node/         the controllers, and the supervisor of a machine
-    client/, cli/               the clerks and the command line
-    admin/, local/, process/    the administrative operations, local clusters, and one server process
     access/, gateway/           logins and permissions, and the gRPC front end
-    backup/, interchange/       backups, and the formats of `load` and `dump`
-    observe/                    monitoring and the web page
-    resp/, http/, celery/       the Redis proxy, the HTTP proxy, and Celery's broker and result backend
-    proxy/                      what the two proxies share
-    otel/                       the tracing of the clerk's calls
-    benchmark/, verify/         the loads of `shardkv bench` and `shardkv verify`
+    shardctrler/, client/       the controllers, and the clerks
+    ops/                        operations: processes, nodes, the status, administration and the command line
+    addons/                     the add-ons, such as backups, the proxies and Celery's broker
     bench/                      the benchmarks of this repository
 
-The others span several packages:
+The others span several packages or parts:
 
     sim/          the deterministic simulator, which most other folders use
     check/        the checkers of histories, and the rules of the source's layout

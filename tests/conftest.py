@@ -21,7 +21,17 @@ from tests.harness import nursery, ordering
 pytest_plugins = ["tests.harness.cpu_timeouts", "tests.harness.tiers", "tests.harness.tracing"]
 
 # pytest shows the values in a failed assertion only for test modules, and for the helpers in these folders.
-FOLDERS_WITH_HELPERS = ("access", "cli", "cluster", "gateway", "node", "raft", "server", "state", "wire")
+FOLDERS_WITH_HELPERS = (
+    "access",
+    "cluster",
+    "gateway",
+    "ops.cli",
+    "ops.node",
+    "raft",
+    "server",
+    "state",
+    "wire",
+)
 pytest.register_assert_rewrite(*(f"tests.{folder}" for folder in FOLDERS_WITH_HELPERS))
 
 ignore_callers_variables()

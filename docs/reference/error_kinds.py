@@ -2,7 +2,7 @@
 
 Scripts read these kinds, so never rename or remove one that was released. An exception names its row in its
 class statement (`wire/util/error_kind.py`). The other rows are named by `RejectionCode`, by `BUILTIN_KINDS` of
-`admin/errors.py`, or where `Failed` is raised. `tests/cli/test_error_kinds.py` checks all of them.
+`admin/errors.py`, or where `Failed` is raised. `tests/ops/cli/test_error_kinds.py` checks all of them.
 """
 
 RARE_FILE_ERROR = "A file operation failed with this Python error, as can happen on a network file system."

@@ -162,7 +162,7 @@ def declared_metrics(source: str) -> Iterator[tuple[str, Metric]]:
 
 def metrics_by_function() -> dict[str, list[Metric]]:
     found = defaultdict[str, list[Metric]](list)
-    for path in sorted(Path(shardkv.__file__).parent.rglob("*.py")):
+    for path in sorted(Path(shardkv.__file__).parent.parent.glob("shardkv*/**/*.py")):
         source = path.read_text(encoding="utf-8")
         if "from prometheus_client" in source:
             for function, metric in declared_metrics(source):

@@ -57,14 +57,14 @@ from shardkv_addons.resp.clerk import ProxyClerk
 from shardkv_addons.resp.commands import scripts
 from shardkv_addons.resp.replies import CommandError
 from shardkv_ops.cli.main import main
-from tests.cli.commands import COMMANDS, forget
+from tests.addons.http.clients import ConnectClient
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.doubles import replica_double
 from tests.gateway.grpc_world import FrontEnd, RpcFailure
 from tests.helpers import clerk_methods as table
 from tests.helpers.cases import cases
 from tests.helpers.clerk_methods import END, FAR, KEY, NEAR, PREFIX, READ, START, WRITE, Placeholder, result_of
-from tests.http.clients import ConnectClient
+from tests.ops.cli.commands import COMMANDS, forget
 
 # The test replaces the placeholders by keys of all kinds. NEAR and FAR are the user's, in groups 1 and 2.
 SAMPLES = {each: each for each in Placeholder} | {table.KEYS: [KEY, NEAR], table.VALUE: "1"}

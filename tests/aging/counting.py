@@ -15,7 +15,7 @@ CONTAINERS = (dict, list, set, frozenset, deque, tuple, array, bytearray)
 
 
 def is_product(module):
-    return str(module).startswith("shardkv.")
+    return str(module).startswith(("shardkv.", "shardkv_ops.", "shardkv_addons."))
 
 
 def count_items(roots, opaque):

@@ -10,8 +10,8 @@ from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv_addons.backup.admin.archiving import ArchiveRunner
 from shardkv_addons.backup.archiving.archiver import Archiver
+from tests.addons.backup.in_memory import InMemory
 from tests.aging.bounds import LOG_AGING
-from tests.backup.in_memory import InMemory
 from tests.neighbours.ways import Grpc, Http, Redis
 from tests.sim.backups.writers import true_ms
 from tests.sim.checks.durability import read_state

@@ -13,7 +13,7 @@ DEPLOY = ROOT / "deploy"
 SOURCE_PACKAGES = [each.name.removesuffix("/__init__.py") for each in sources() if "/__init__.py" in each.name]
 TEST_PACKAGES = sorted(str(path.parent.relative_to(ROOT)) for path in (ROOT / "tests").rglob("__init__.py"))
 PACKAGES = SOURCE_PACKAGES + TEST_PACKAGES
-# The map of tests/celery names this file of Celery's source distribution.
+# The map of tests/addons/celery names this file of Celery's source distribution.
 EXTERNAL_PATHS = {"t/integration/test_canvas.py"}
 
 FILE = r"[\w./-]*\w\.(?:py|json|js|html|css|go)\b"

@@ -24,7 +24,7 @@ from tests.cluster.corrupted_replicas import (
 )
 from tests.helpers import bad_sectors
 from tests.helpers.bad_sectors import BadSectors
-from tests.node.manual import steps
+from tests.ops.node.manual import steps
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -142,7 +142,7 @@ def test_a_copy_of_one_database_repairs_a_group_whose_databases_are_all_corrupt(
         # The last leader may have an entry that the other lacks, and then votes only for itself.
         statuses = live.json("admin", "status")["groups"]["1"]
         newest = max(replicas, key=lambda each: ReplicaStatus.parse(statuses[each.address]).log_position)
-        stop(live, newest)  # A node does this when it sees the lock (tests/node/test_recover.py).
+        stop(live, newest)  # A node does this when it sees the lock (tests/ops/node/test_recover.py).
         run_on(newest, put_back)
         live.up()
         until_repaired(live, *replicas)

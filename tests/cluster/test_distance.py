@@ -17,7 +17,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.rpc.status import fetch_status
 from shardkv_addons.backup.creation.create import Backup
 from shardkv_ops.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.in_memory import InMemory
 from tests.helpers.timing import seconds_of
 from tests.sim.environment.network import NetworkFaults, three_sites
 from tests.sim.raft.group import RaftWorld

@@ -8,7 +8,7 @@ import pytest
 from bench.live import LiveCluster, free_port_base
 from shardkv import AsyncShardClerk, Login
 from shardkv.client.errors import PermissionDenied
-from tests.observe.scraping import scrape
+from tests.ops.observe.scraping import scrape
 
 pytestmark = pytest.mark.processes
 

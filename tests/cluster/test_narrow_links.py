@@ -13,7 +13,7 @@ from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.rpc.status import fetch_status
 from shardkv_addons.backup.source import read_log
-from tests.backup.restoring import everything, restore
+from tests.addons.backup.restoring import everything, restore
 from tests.doubles.dialling import Scripted
 from tests.server.retained_changes import retain, synced_token
 from tests.shardctrler.sample_messages import far_group

@@ -6,9 +6,9 @@ from itertools import product
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from tests.addons.resp.concurrency import spread
+from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import Context, service_at
-from tests.resp.concurrency import spread
-from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import in_world
 
 pytestmark = pytest.mark.costly

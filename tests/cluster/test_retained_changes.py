@@ -14,8 +14,8 @@ from shardkv.shardctrler.controller_pb2_grpc import ControllerStub
 from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
 from shardkv.testing import ThrowawayCluster
 from shardkv_ops.cli.main import main
-from tests.cli.commands import forget
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
+from tests.ops.cli.commands import forget
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 

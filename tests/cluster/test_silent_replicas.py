@@ -30,8 +30,8 @@ from shardkv_ops.observe.collecting.consistency_check import (
     start_check,
 )
 from shardkv_ops.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
-from tests.backup.in_memory import InMemory
-from tests.backup.restoring import NEW, restore
+from tests.addons.backup.in_memory import InMemory
+from tests.addons.backup.restoring import NEW, restore
 from tests.doubles import controller_double
 from tests.doubles.dialling import Scripted
 from tests.helpers.timing import seconds_of

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.processes
 
 # The tests that run the Python programs of a page. `test_guide.py` runs those of all other pages.
 TEST_OF_PAGE = {
-    "README.md": "tests/cli/test_tour.py::test_the_tour_runs_as_printed",
+    "README.md": "tests/ops/cli/test_tour.py::test_the_tour_runs_as_printed",
     "tutorial.md": "tests/manual/test_tutorial.py",
     "groups.md": "tests/manual/test_groups.py",
     "grpc.md": None,  # Its program needs three machines, and uses only gRPC, which `surface.txt` pins.

@@ -20,7 +20,7 @@ from tests.check.sources import ROOT
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
 from tests.harness import nursery
 from tests.helpers.waiting import until
-from tests.node.workload import KEYS
+from tests.ops.node.workload import KEYS
 
 PORTS = 23  # A node with one slot has this many.
 NODE_FILES = ["--tls-cert", "pki/127.0.0.1/node.pem", "--tls-key", "pki/127.0.0.1/node.key"]
@@ -102,7 +102,7 @@ class Nodes:
 
     def start_workload(self, name, version):
         (progress := self._directory / name).touch()
-        command = [sys.executable, "-P", ROOT / "tests/node/workload.py", progress, name]
+        command = [sys.executable, "-P", ROOT / "tests/ops/node/workload.py", progress, name]
         self._workloads[progress] = self._spawn(command, version | self._admin, stdin=subprocess.PIPE)
         self.wait_for_writes()
 

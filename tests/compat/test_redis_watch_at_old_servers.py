@@ -3,10 +3,10 @@
 import pytest
 
 from bench.live import LiveCluster
+from tests.addons.resp import watch_cases
+from tests.addons.resp.raw_client import RawClient
 from tests.compat.releases import LAST_RELEASE, code_of
 from tests.helpers.redis_proxy import redis_proxy
-from tests.resp import watch_cases
-from tests.resp.raw_client import RawClient
 
 pytestmark = pytest.mark.processes
 

@@ -124,7 +124,7 @@ def test_the_host_uses_the_cluster_and_lost_volumes_are_reported(tmp_path):
         compose.containers[service].run(*command)
 
         progress = tmp_path / "progress"
-        command = hosts.on(HOST, sys.executable, ROOT / "tests/node/workload.py", progress)
+        command = hosts.on(HOST, sys.executable, ROOT / "tests/ops/node/workload.py", progress)
         with subprocess.Popen(command, stdin=subprocess.PIPE, **host) as workload:
             until(progress.exists, seconds=90)
             assert on_host("put", "kept", "value").returncode == 0

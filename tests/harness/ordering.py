@@ -8,10 +8,10 @@ would then run while the other workers have nothing to do.
 import pytest
 
 # The tests that run real nodes take minutes, in which they mostly wait for timers. They share no fixtures.
-LONG = ("tests/node/", "tests/containers/", "tests/majority/", "tests/compat/test_node_upgrade.py")
+LONG = ("tests/ops/node/", "tests/containers/", "tests/majority/", "tests/compat/test_node_upgrade.py")
 # These long tests do not wait: their machines, commands and clients keep two cores busy. Side by side, each
 # would take about twice as long.
-BUSY = ("tests/node/test_guide.py", "tests/node/test_renewal.py")
+BUSY = ("tests/ops/node/test_guide.py", "tests/ops/node/test_renewal.py")
 
 
 def start_long_tests_first(items: list[pytest.Item], workers: int) -> list[pytest.Item]:

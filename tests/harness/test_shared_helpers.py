@@ -42,21 +42,21 @@ def test_no_module_imports_a_test_module() -> None:
 @pytest.mark.parametrize(
     "code",
     [
-        "from tests.node.test_loopback import run",
-        "from tests.node import drill, test_loopback",
-        "from tests.node import (\n    test_loopback as loopback,\n)",
+        "from tests.ops.node.test_loopback import run",
+        "from tests.ops.node import drill, test_loopback",
+        "from tests.ops.node import (\n    test_loopback as loopback,\n)",
         "from tests import test_docs",
-        "import tests.node.test_loopback",
+        "import tests.ops.node.test_loopback",
         "import test_loopback",
         "from .test_loopback import run",
         "from . import test_loopback",
-        "def late():\n    from tests.node.test_loopback import run",
+        "def late():\n    from tests.ops.node.test_loopback import run",
     ],
 )
 def test_a_planted_import_is_detected(code: str) -> None:
-    assert imported_test_modules(Source("tests/node/drill.py", code))
+    assert imported_test_modules(Source("tests/ops/node/drill.py", code))
 
 
 def test_a_library_may_have_a_module_with_such_a_name() -> None:
     code = "from aiohttp.test_utils import TestClient"
-    assert not imported_test_modules(Source("tests/node/drill.py", code))
+    assert not imported_test_modules(Source("tests/ops/node/drill.py", code))

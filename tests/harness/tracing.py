@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 # This test expects a read to call fewer than 100 functions, and an exception in any of them to reach the
-# caller, which one in a hook must not. tests/otel/test_spans.py has its counterpart.
+# caller, which one in a hook must not. tests/addons/otel/test_spans.py has its counterpart.
 COUNTS_FUNCTIONS = "test_an_interrupted_read_leaves_the_transaction_usable"
 
 

@@ -8,7 +8,7 @@ from urllib.parse import quote
 from google.protobuf import json_format
 
 from shardkv import kv_pb2
-from tests.resp.raw_client import encode_commands
+from tests.addons.resp.raw_client import encode_commands
 from tests.sim.shared.redis_door import read_reply
 
 METHODS = kv_pb2.DESCRIPTOR.services_by_name["KV"].methods_by_name

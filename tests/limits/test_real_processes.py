@@ -14,8 +14,8 @@ from shardkv.kv_pb2_grpc import KVStub
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.status import request_status
+from tests.addons.http.clients import http_proxy
 from tests.helpers.redis_proxy import redis_proxy
-from tests.http.clients import http_proxy
 from tests.limits.cluster import Caller, check_equal, raises
 from tests.limits.front_ends import MAX_EVENT_BYTES, HttpCaller, RedisCaller, Refused, request_of
 from tests.limits.largest_calls import CASES, Data, data_for

@@ -12,10 +12,10 @@ from shardkv.gateway.transactions import MAX_READ_BYTES
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PART_KEYS, MAX_PARTS, MAX_RANGES_BYTES
 from shardkv_addons.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
+from tests.addons.resp.simulated import SimulatedProxy
 from tests.client.wide_cluster import begin_slow_move, key_in_each_shard
 from tests.gateway.grpc_world import HERE, THERE, Context, Write, failure, identity, leader, service_at
 from tests.limits.rows import above, below
-from tests.resp.simulated import SimulatedProxy
 from tests.server.retained_changes import retain
 from tests.sim.world import in_world
 

@@ -13,9 +13,9 @@ from click.testing import CliRunner
 
 from shardkv.client import ShardClerk
 from shardkv_ops.cli.main import main
-from tests.cli.commands import forget
 from tests.helpers.waiting import until
 from tests.majority.cells import Condition, Kind
+from tests.ops.cli.commands import forget
 
 # The data set. Its halves are in different groups, if there are two.
 KEYS = [b"data/%02d" % n for n in range(40)]

@@ -4,10 +4,10 @@ import re
 import time
 from pathlib import Path
 
-from tests.cli.commands import COMMANDS
 from tests.compat.stored_clusters import unpack
 from tests.majority.cells import WORKS, Cells, Condition, Kind, Refusal, Row
 from tests.majority.cluster import HIGH, KEYS, LOW, Cluster
+from tests.ops.cli.commands import COMMANDS
 
 REJECTED, UNREACHABLE = 1, 3
 

@@ -13,12 +13,12 @@ import pytest
 
 from shardkv.client import AsyncShardClerk, ShardClerk
 from tests.check.sources import ROOT
-from tests.cli.commands import COMMANDS
 from tests.majority import calls, commands, processes
 from tests.majority.cells import LOOKUP_SECONDS, WORKS, Condition, Kind, Row
 from tests.majority.judge import Judge
 from tests.majority.real import LocalProcesses, RealNodes
 from tests.majority.simulated import SimulatedByHand, SimulatedNodes
+from tests.ops.cli.commands import COMMANDS
 
 ROWS = [*commands.ROWS, *processes.ROWS, *calls.ROWS]
 COLUMNS = [condition for condition in Condition if condition is not Condition.HEALTHY]

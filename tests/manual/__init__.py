@@ -10,5 +10,5 @@
     test_deploy.py        the deployment files use options that exist, and their probes work
     test_make_help.py     `make help` lists every target
 
-The procedures that need several machines run in `tests/node/`.
+The procedures that need several machines run in `tests/ops/node/`.
 """

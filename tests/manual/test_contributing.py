@@ -26,7 +26,7 @@ def test_each_step_of_the_route_names_a_file_and_what_it_contains(heading: str) 
 def test_the_route_of_a_read_names_each_table_of_handlers() -> None:
     dispatchers = {
         path.relative_to(ROOT).as_posix()
-        for path in (ROOT / "shardkv").rglob("*.py")
+        for path in ROOT.glob("shardkv*/**/*.py")
         if b"assert_handles_all_reads(" in path.read_bytes()
     }
     assert dispatchers and dispatchers <= steps_of("A read").keys()

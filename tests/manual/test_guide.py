@@ -34,7 +34,7 @@ GRPCURL = re.compile(
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 EVENT = re.compile(r"[A-Z]\w+\(.*\)")  # A comment such as `Reset(start=…)` shows a repr.
 # tests/manual/test_tutorial.py runs the tutorial, tests/manual/test_groups.py the page on groups,
-# tests/cli/test_tour.py the README, and tests/node/test_guide.py the gRPC client. Generated pages show
+# tests/ops/cli/test_tour.py the README, and tests/ops/node/test_guide.py the gRPC client. Generated pages show
 # signatures.
 PAGES = [
     page

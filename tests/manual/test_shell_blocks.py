@@ -14,10 +14,10 @@ from tests.check.sources import ROOT
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
 THREE_MACHINES = "tests/cluster/test_three_machines.py runs it in network namespaces."
-GUIDE = "tests/node/test_guide.py runs it in network namespaces."
+GUIDE = "tests/ops/node/test_guide.py runs it in network namespaces."
 # The blocks that do not run here: a pattern for the page, one for the block's heading or text, and the reason.
 NOT_RUN = [
-    ("README.md", "", "tests/cli/test_tour.py runs the tour."),
+    ("README.md", "", "tests/ops/cli/test_tour.py runs the tour."),
     ("docs/tutorial.md", "", "tests/manual/test_tutorial.py runs it, together with its Python blocks."),
     ("docs/groups.md", "", "tests/manual/test_groups.py runs it, and compares the numbers in its output too."),
     ("docs/by-hand.md", r"^\d\. |^A disk is lost|^A majority is lost|^All controllers lost", THREE_MACHINES),
@@ -26,21 +26,25 @@ NOT_RUN = [
     ("docs/deploy.md", "^(?!One machine|Run proxies)", GUIDE),
     ("docs/backups.md", "^Schedule backups|^Restore drill", GUIDE),
     ("docs/failures.md", "^All controllers lost|^Rebuild the map|^The whole cluster is lost", GUIDE),
-    ("docs/failures.md", "^A disk is lost", "tests/node/test_failures.py runs it."),
-    ("docs/failures.md", "^Recover nodes", "tests/node/test_lost_majority.py runs it."),
+    ("docs/failures.md", "^A disk is lost", "tests/ops/node/test_failures.py runs it."),
+    ("docs/failures.md", "^Recover nodes", "tests/ops/node/test_lost_majority.py runs it."),
     ("docs/failures.md", "^Recover a local cluster", "tests/manual/test_recovery.py runs it."),
-    ("docs/failures.md", "^All addresses have changed", "tests/node/test_renumbering.py runs it."),
-    ("docs/failures.md", "^The name server|^Shut everything down", "tests/node/test_renewal.py runs it."),
+    ("docs/failures.md", "^All addresses have changed", "tests/ops/node/test_renumbering.py runs it."),
+    ("docs/failures.md", "^The name server|^Shut everything down", "tests/ops/node/test_renewal.py runs it."),
     ("docs/failures.md", "^Corrupt files", "tests/cluster/test_corruption.py runs it."),
     ("docs/security.md", "^Renew", GUIDE),
-    ("docs/security.md", "^Automate the renewal", "tests/node/test_renewal_timer.py runs it."),
+    ("docs/security.md", "^Automate the renewal", "tests/ops/node/test_renewal_timer.py runs it."),
     (
         "docs/security.md",
         "^Your own CA",
-        "tests/cli/access/test_own_ca.py runs it, and starts a cluster with its files.",
+        "tests/ops/cli/access/test_own_ca.py runs it, and starts a cluster with its files.",
     ),
     ("docs/upgrading.md", "^How to upgrade", GUIDE),
-    ("docs/monitoring.md", "opentelemetry-instrument", "tests/otel/test_real_cluster.py uses that launcher."),
+    (
+        "docs/monitoring.md",
+        "opentelemetry-instrument",
+        "tests/addons/otel/test_real_cluster.py uses that launcher.",
+    ),
     ("docs/install.md", "", "It installs packages."),
     (".*", r"(?m)^make ", "The make targets install packages, and run this test suite or benchmarks."),
     ("docs/grpc.md", "grpcurl|npm |pip |protoc", "It needs tools that are not dependencies of the tests."),

@@ -21,8 +21,8 @@ from shardkv.client.errors import ShardKVError
 from shardkv.kv_pb2_grpc import KVStub
 from shardkv.testing import ThrowawayCluster
 from shardkv_ops.cli.main import main
+from tests.addons.http.clients import http_proxy
 from tests.helpers.redis_proxy import redis_proxy
-from tests.http.clients import http_proxy
 
 pytestmark = pytest.mark.processes
 

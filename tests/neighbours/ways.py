@@ -9,9 +9,9 @@ from shardkv.client.errors import ShardKVError
 from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.open_calls import OpenCalls
 from shardkv_addons.http.clerk import HttpClerk
+from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import Context, FrontEnd, RpcFailure, service_at
 from tests.neighbours.world import TIMEOUT
-from tests.resp.simulated import SimulatedProxy
 from tests.sim.environment.network import SimDialer
 
 

@@ -18,7 +18,7 @@ from shardkv.wire.kv.features import FLOOR
 from shardkv.wire.status import ReplicaStatus
 from shardkv_addons.backup.creation.create import Backup
 from shardkv_addons.backup.restoring.restore import Restore
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.in_memory import InMemory
 from tests.doubles import inline
 from tests.server.feature_levels import settled_levels, supporting
 from tests.sim.world import in_world

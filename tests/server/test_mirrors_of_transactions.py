@@ -16,10 +16,10 @@ from shardkv.server.watch_transactions import TransactionReporter
 from shardkv.server.watching import WatchService
 from shardkv.state.ownership import State
 from shardkv.wire.kv.frames import SETTLE
+from tests.addons.resp.concurrency import spread
+from tests.addons.resp.simulated import multi, start_proxy
 from tests.client.one_group import operations
 from tests.helpers.waiting import eventually
-from tests.resp.concurrency import spread
-from tests.resp.simulated import multi, start_proxy
 from tests.server.retained_changes import retain
 from tests.sim.faults.lost_data import give_up
 from tests.sim.world import in_world

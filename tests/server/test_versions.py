@@ -18,7 +18,7 @@ from shardkv.wire.kv.versions import pack_if_version
 from shardkv_addons.backup.creation.create import Backup
 from shardkv_addons.backup.manifest import FORMAT, FORMAT_WITH_VERSIONS
 from shardkv_addons.backup.restoring.restore import Restore
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.in_memory import InMemory
 from tests.doubles import inline
 from tests.server.feature_levels import supporting
 from tests.server.sample_frames import frame_of

@@ -18,8 +18,8 @@ from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ShardStatus, Undecided
 from shardkv_ops.observe.collecting.group_load import Load
-from tests.observe.statuses import overview_of
-from tests.observe.user_views import filter_for_user
+from tests.ops.observe.statuses import overview_of
+from tests.ops.observe.user_views import filter_for_user
 from tests.sim.world import in_world
 
 APP = KeyVisibility((b"app/",))

@@ -14,8 +14,8 @@ from random import Random
 from typing import NamedTuple
 
 from shardkv_addons.backup.creation.create import Backup
-from tests.backup.busy_cluster import simulated_backups
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.busy_cluster import simulated_backups
+from tests.addons.backup.in_memory import InMemory
 from tests.sim import loop
 from tests.sim.environment.uplinks import Uplink
 from tests.sim.loop import world_time

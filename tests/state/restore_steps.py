@@ -4,7 +4,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv import frames
-from tests.backup.restoring import Pairs
+from tests.addons.backup.restoring import Pairs
 from tests.state.one_machine import entry
 
 BEGIN, BEAT, SEAL, END = pb.RestoreStep.BEGIN, pb.RestoreStep.BEAT, pb.RestoreStep.SEAL, pb.RestoreStep.END

@@ -17,7 +17,7 @@ from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
 from shardkv_addons.backup.manifest import BackupError
 from shardkv_addons.backup.restoring import cluster_writer
-from tests.backup.restoring import NEW, OTHER, everything, restore
+from tests.addons.backup.restoring import NEW, OTHER, everything, restore
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.state.one_machine import CREATED, ONE, TWO, entry, learn, member, write

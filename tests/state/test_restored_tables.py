@@ -15,7 +15,7 @@ from shardkv.storage import ingest, sst
 from shardkv.storage.rocks import RocksEngine
 from shardkv_addons.backup.manifest import BackupError
 from shardkv_addons.backup.restoring import cluster_writer
-from tests.backup.restoring import NEW, everything, interrupted_restore, restore
+from tests.addons.backup.restoring import NEW, everything, interrupted_restore, restore
 from tests.doubles.dialling import Scripted
 from tests.helpers.live_files import copy_open_database
 from tests.sim.world import in_world

@@ -9,7 +9,7 @@ import pytest
 from shardkv.state.table_sizing import COMMIT_SECONDS, TableSizer
 from shardkv.storage import sst
 from shardkv_addons.backup.restoring import cluster_writer
-from tests.backup.restoring import KEYS, everything, restore
+from tests.addons.backup.restoring import KEYS, everything, restore
 from tests.sim import loop
 from tests.sim.cluster.engine import SimTableWriter
 from tests.sim.table_moves import SHARD, SMALL_TABLES, owner

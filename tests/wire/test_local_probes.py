@@ -19,9 +19,9 @@ from shardkv.wire.security.auth import Member
 from shardkv.wire.util import ready_probe
 from shardkv_ops.cli.operate import probe
 from shardkv_ops.node.grpc_port import GrpcPort
-from tests.cli.commands import forget
 from tests.helpers.refusals import assert_refused
-from tests.node.command_line import run
+from tests.ops.cli.commands import forget
+from tests.ops.node.command_line import run
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, write_files
 from tests.wire.raw_records import HTTP2_PREFACE, anonymous_hello
 

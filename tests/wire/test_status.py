@@ -13,7 +13,7 @@ from shardkv.wire.status import (
     reachable,
 )
 from shardkv_ops.observe.diagnosing.diagnosis import notes, problems
-from tests.observe.statuses import overview_of
+from tests.ops.observe.statuses import overview_of
 
 
 def test_only_the_fields_that_were_set_become_keys():

@@ -12,7 +12,7 @@ could form a second majority with outdated data. These commands are recoveries:
 A `Pod` words the commands for a node in Kubernetes (`symptoms/pods.py`), and is None for any other node.
 
 Both mistakes lose data: starting a disk that was given up, and discarding one that a group needs. So a change
-must preserve these invariants, which `tests/cli/operate/test_old_disks.py` checks for all small inputs:
+must preserve these invariants, which `tests/ops/cli/operate/test_old_disks.py` checks for all small inputs:
 
 1. A disk is WANTED only if there is no sign of a recovery that may have given it up. The exception is a past
    `rebuild-map`: the replicas that the controllers run since then are wanted.

@@ -19,10 +19,10 @@ from shardkv.client.core.span_index import SpanIndex
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, SETTLE
 from shardkv.wire.rpc.dialer import TcpDialer
+from tests.addons.resp.simulated import SimulatedProxy, kind_of, multi
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import DONE, LATE, LOST, OneGroup, operations
 from tests.helpers.cases import cases
-from tests.resp.simulated import SimulatedProxy, kind_of, multi
 from tests.sim.faults.cancellations import cancel_clerk_tasks
 from tests.sim.world import in_world
 

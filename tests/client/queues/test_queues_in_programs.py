@@ -18,8 +18,8 @@ from shardkv import ClaimLost, ClerkClosed, Login, PermissionDenied, ShardClerk,
 from shardkv.client._sync import driver
 from shardkv.state import commands
 from shardkv.wire.kv.features import Feature
-from tests.cli.commands import forget, run
 from tests.client.one_group import OneGroup
+from tests.ops.cli.commands import forget, run
 
 TTL = 2
 

@@ -7,8 +7,8 @@ import pytest
 from shardkv.client.queues.keys import stamp_key
 from shardkv.client.queues.store import LEVEL_RETRY_SECONDS, Store
 from shardkv.wire.kv.features import Feature
+from tests.addons.resp.concurrency import spread
 from tests.client.txn.fencing import calls_of
-from tests.resp.concurrency import spread
 from tests.sim.nodes.machine import older_release
 from tests.sim.world import in_world
 

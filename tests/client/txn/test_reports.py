@@ -10,9 +10,9 @@ from shardkv.client.errors import OutcomeUnknown
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.transactions import MAX_PREVIOUS_BYTES
+from tests.addons.resp.concurrency import spread
+from tests.addons.resp.simulated import record_commits, start_proxy
 from tests.client.txn.fencing import calls_of
-from tests.resp.concurrency import spread
-from tests.resp.simulated import record_commits, start_proxy
 from tests.sim.nodes.machine import older_release
 from tests.sim.world import in_world
 

@@ -13,7 +13,7 @@ from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
 from tests.containers.kubernetes.sandbox import IMAGE_NAME
 from tests.helpers.waiting import until
-from tests.node.placement import is_settled
+from tests.ops.node.placement import is_settled
 
 DOMAIN = "shardkv.default.svc"
 MANIFESTS = "deploy/kubernetes-nodes"

@@ -8,8 +8,8 @@ from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv_addons.backup.admin.archiving import ArchiveRunner
 from shardkv_addons.backup.archiving.archiver import Archiver
-from tests.backup.busy_cluster import simulated_backups
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.busy_cluster import simulated_backups
+from tests.addons.backup.in_memory import InMemory
 from tests.sim.backups.writers import true_ms
 from tests.sim.world import World
 

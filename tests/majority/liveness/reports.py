@@ -15,8 +15,8 @@ from tests.sim.world import World
 
 HEADLINE = re.compile(r"(\d+) of (\d+) shards serve(?: at their assigned group; (all|\d+) available)?")
 ADVICE_SECONDS = 15.0  # A problem has ended this long after its command.
-# The other commands have a placeholder, or give up data. `tests/cli/operate/test_status_remedies.py` runs
-# those. What follows this needs a join first. tests/cli/shard_map/test_leaving_groups.py takes both steps.
+# The other commands have a placeholder, or give up data. `tests/ops/cli/operate/test_status_remedies.py` runs
+# those. What follows this needs a join first. tests/ops/cli/shard_map/test_leaving_groups.py takes both steps.
 AFTER_A_JOIN = "join again"
 UNDO = re.compile(r"admin move \d+ \d+")
 DECOMMISSION = re.compile(r"admin node decommission \w+")  # It is advised only for a node that is gone.

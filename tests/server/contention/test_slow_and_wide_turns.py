@@ -15,9 +15,9 @@ from shardkv.wire.kv.transactions import MAX_KEYS, Body, unpack
 from shardkv.wire.kv.turns import TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv_addons.resp.transaction import MAX_OPERATIONS
+from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import Context, leader, service_at
 from tests.helpers.cases import cases
-from tests.resp.simulated import SimulatedProxy
 from tests.server.contention.contention import crowd, in_small_world, request
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, accounts_in, run_wide
 from tests.sim.loop import world_time

@@ -12,9 +12,9 @@ from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import turns
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.turns import TURN_SECONDS, Action, Outcome
+from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import Context, identity, leader, service_at
 from tests.helpers.cases import cases
-from tests.resp.simulated import SimulatedProxy
 from tests.server.contention.contention import WORKERS, crowd, in_small_world, request
 from tests.sim import contention, loop
 from tests.sim.cluster.hosts import group_handler

@@ -5,7 +5,7 @@ import pytest
 from shardkv.server.migration.copy_progress import MIN_RATE_CHUNKS, CopyProgress
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv_ops.observe.diagnosing.migrations import describe_migrations
-from tests.observe.statuses import overview_of
+from tests.ops.observe.statuses import overview_of
 from tests.sim import loop
 
 

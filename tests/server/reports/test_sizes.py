@@ -13,7 +13,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, parse_reply
 from shardkv_ops.admin.session import Session
 from shardkv_ops.observe.collecting.group_load import LoadTracker
-from tests.backup.restoring import NEW, restore
+from tests.addons.backup.restoring import NEW, restore
 from tests.sim.world import World, in_world
 
 

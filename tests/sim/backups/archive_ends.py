@@ -24,7 +24,7 @@ from shardkv_addons.backup.history.entry_times import WINDOW_MS
 from shardkv_addons.backup.manifest import BackupError
 from shardkv_addons.backup.restoring.restore import Restore
 from shardkv_addons.backup.restoring.restore_point import LATEST, RestorePoint, choose_restore_point
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.in_memory import InMemory
 from tests.sim.backups.writers import Model, seconds, true_ms
 from tests.sim.environment.network import CallMessage, SimDialer
 from tests.sim.processes import CONTROLLER, Process, Settings

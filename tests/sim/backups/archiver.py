@@ -17,7 +17,7 @@ from shardkv_addons.backup.archiving.archiver import Archiver
 from shardkv_addons.backup.source import CALL_TIMEOUT_SECONDS
 from shardkv_ops.observe.collecting.backup_times import BackupTimes
 from shardkv_ops.observe.symptoms.backup_problems import GRACE_SECONDS, LATE_PERIODS, backup_problems
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.in_memory import InMemory
 from tests.sim.backups.writers import true_ms
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import world_time

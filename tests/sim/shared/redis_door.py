@@ -9,7 +9,7 @@ from math import inf
 from shardkv_addons.proxy import logins
 from shardkv_addons.resp import dispatch
 from shardkv_addons.resp.mixed_batch import MIN_UNITS
-from tests.resp.raw_client import encode_commands
+from tests.addons.resp.raw_client import encode_commands
 from tests.sim.shared import model, redis_commands
 from tests.sim.shared.access import User
 from tests.sim.shared.checker import WrongReply
@@ -77,7 +77,7 @@ def outcome_of(reply: object) -> Outcome:
 
 
 async def read_reply(reader: asyncio.StreamReader) -> object:
-    """An int, bytes, None or a list. Any other reply is its line as a str, as in `tests/resp/raw_client.py`."""
+    """An int, bytes, None or a list. Any other reply is its line as a str, as in `tests/addons/resp/raw_client.py`."""
     line = (await reader.readuntil(b"\r\n"))[:-2]
     kind, rest = line[:1], line[1:]
     if kind == b":":

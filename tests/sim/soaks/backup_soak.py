@@ -36,8 +36,8 @@ from shardkv_addons.backup.manifest import BackupError, Manifest
 from shardkv_addons.backup.restoring.restore import Restore
 from shardkv_addons.backup.restoring.restore_point import LATEST, TargetTime, choose_restore_point
 from shardkv_addons.backup.retention import catalog
-from tests.backup.busy_cluster import simulated_backups
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.busy_cluster import simulated_backups
+from tests.addons.backup.in_memory import InMemory
 from tests.server.feature_levels import supporting
 from tests.sim import loop
 from tests.sim.backups.archive_ends import ArchiveEnds, restore_pairs

@@ -31,7 +31,7 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv_addons.backup.archiving.archiver import Archiver
 from shardkv_addons.backup.creation.create import Backup
 from shardkv_addons.backup.manifest import BackupError
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.in_memory import InMemory
 from tests.check.linearizability import Operation
 from tests.doubles import inline
 from tests.gateway.grpc_world import FrontEnd, RpcFailure, service_at

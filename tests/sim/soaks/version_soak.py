@@ -21,7 +21,7 @@ from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.kv.features import FLOOR, LEVEL
 from shardkv_addons.backup.creation.create import Backup
 from shardkv_addons.backup.restoring.restore import Restore
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.in_memory import InMemory
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor
 from tests.sim.faults.schedule import Faults

@@ -8,8 +8,8 @@ from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import ReplicaStatus
 from shardkv_ops.admin.errors import Failed
 from shardkv_ops.admin.members.membership import _check_quorum
-from tests.cli.operate.status_output import problem_lines, status
 from tests.cluster.expired_certificates import REPORT_SECONDS, expire
+from tests.ops.cli.operate.status_output import problem_lines, status
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world

@@ -1,4 +1,4 @@
-"""Old machines return to a simulated cluster of nodes. `tests/node/test_abandonment.py` has the rules."""
+"""Old machines return to a simulated cluster of nodes. `tests/ops/node/test_abandonment.py` has the rules."""
 
 import asyncio
 from random import Random
@@ -13,8 +13,8 @@ from shardkv.wire.security.secrets import Verifier
 from shardkv_ops.node.abandonment import NoticeReceiver
 from shardkv_ops.process.directory import recovered_members
 from shardkv_ops.process.file_names import RECOVERED_MEMBERS
-from tests.cli.operate.status_output import problem_lines, status
 from tests.helpers.cases import cases
+from tests.ops.cli.operate.status_output import problem_lines, status
 from tests.sim import loop
 from tests.sim.nodes import old_machines
 from tests.sim.nodes.node_world import NodeWorld, with_nodes

@@ -16,8 +16,8 @@ from shardkv.storage.sst import read_pairs
 from shardkv_addons.backup.archiving.archiver import Archiver
 from shardkv_addons.backup.creation.create import Backup
 from shardkv_ops.observe.diagnosing.migrations import describe_migrations
-from tests.backup.archived_logs import restored
-from tests.backup.in_memory import InMemory
+from tests.addons.backup.archived_logs import restored
+from tests.addons.backup.in_memory import InMemory
 from tests.cluster.sharded_data import rows
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually

@@ -67,7 +67,9 @@ class Interrupter:
 
     def _on_call(self, frame, event, argument):
         code = frame.f_code
-        if self._is_suspended or not frame.f_globals.get("__name__", "").startswith("shardkv."):
+        if self._is_suspended or not frame.f_globals.get("__name__", "").startswith(
+            ("shardkv.", "shardkv_ops.", "shardkv_addons.")
+        ):
             return None
         if self._places is EVERY_WAIT and code not in WAITS:
             return None

@@ -10,6 +10,7 @@ from shardkv.client.core.pipelining import execute_batch
 from shardkv.server.expiry import throttle
 from shardkv.wire.kv.frames import PUT, WITH_TTL
 from shardkv.wire.kv.ttl import pack_with_ttl
+from tests.addons.resp.simulated import SimulatedProxy
 from tests.client.core.transport.lane_world import (
     LARGE,
     LEADER,
@@ -19,7 +20,6 @@ from tests.client.core.transport.lane_world import (
     now,
     simulate,
 )
-from tests.resp.simulated import SimulatedProxy
 
 
 @pytest.mark.costly

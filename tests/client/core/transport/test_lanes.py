@@ -26,6 +26,7 @@ from shardkv.client.core.transport.lanes import LaneSelector, bulk_maker, update
 from shardkv.client.core.transport.result_sizes import ResultSizes
 from shardkv.server.expiry import throttle
 from shardkv.wire.kv.frames import GET, PREPARE, PUT, SETTLE, WITH_TTL
+from tests.addons.resp.simulated import SimulatedProxy
 from tests.client.core.commit.scripted_transactions import body_of
 from tests.client.core.transport.lane_world import (
     CLERK,
@@ -39,7 +40,6 @@ from tests.client.core.transport.lane_world import (
 )
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import LOST, OneGroup, operations
-from tests.resp.simulated import SimulatedProxy
 
 
 async def longest_small_call(clerk, seconds: float) -> float:

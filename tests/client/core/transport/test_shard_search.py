@@ -18,9 +18,9 @@ from shardkv.client.core.transport.router import (
 )
 from shardkv.shardctrler import shardctrler_pb2 as controller_pb
 from shardkv.shardctrler.locating import previous_owners, shard_search
+from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import FrontEnd, leader, service_at
 from tests.helpers.cases import cases
-from tests.resp.simulated import SimulatedProxy
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 

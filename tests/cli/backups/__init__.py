@@ -1,1 +1,0 @@
-"""The tests of the commands for backups. `tests/backup/` has those of the mechanisms."""

@@ -1,0 +1,1 @@
+"""The tests of `shardkv_ops/`. Each folder tests the package of the same name."""
