@@ -6,7 +6,7 @@ which defines a version of the map and a change to it. An admin request, such as
     client.py           finds the controllers' leader, and retries; `addresses.py` keeps their addresses
     server.py           receives the request, as it does every call to a controller
     admin_requests.py   runs the leader's safety checks
-    host.py             lets the process check the groups too, in `shardkv_ops/process/cluster_wide/preflight.py`
+    host.py             lets the process check the groups too, in `process/cluster_wide/preflight.py`
     locating/           proposes the request to the Raft log, once it knows where the data concerned is
     machine.py          the replicated state machine, which applies the request at every controller
     planner.py          validates the request, and computes the change; `even_shares.py` chooses the shards

@@ -11,7 +11,7 @@ from shardkv.wire.status import BackupStatus, ReplicaStatus, Throttling
 
 
 class ControllerHost(Protocol):
-    """`shardkv_ops/process/serving/controller_process.py::ControllerProcess` implements this. The simulator has its
+    """`process/serving/controller_process.py::ControllerProcess` implements this. The simulator has its
     own.
 
     A server does not call its host from its constructor, so the host may be the object that creates it.

@@ -1,4 +1,4 @@
-"""The public name of the OpenTelemetry tracing, which is in `shardkv_addons/otel/`. It needs the extra `otel`."""
+"""The public name of the OpenTelemetry tracing, which is in `shardkv_addons/otel/`."""
 
 from shardkv_addons.otel.instrumentor import ShardKVInstrumentor
 

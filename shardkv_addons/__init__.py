@@ -1,8 +1,8 @@
 """Add-ons: the programs that are built on the store. The store and its operations work without them.
 
 An add-on never changes what the store's operations mean, and adds no replicated state or feature level. It
-imports only the modules that `tests/check/test_parts.py` lists for it. Its commands are in its `cli.py` or
-`cli/`, where `shardkv_ops/cli/command_table.py` finds them by name. Its modules are not public, and its loggers
+imports only the modules that `tests/check/test_parts.py` lists for it. Its commands are in its module or
+package `cli`, where `cli/command_table.py` finds them by name. Its modules are not public, and its loggers
 are below `shardkv`.
 
 Begin with `celery/`, which uses only the public clerk.

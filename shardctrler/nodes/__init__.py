@@ -9,8 +9,8 @@ The data of a round passes these files in order:
     planner.py          chooses the next steps, after `bookkeeping.py` has recorded what the groups have done
     state.py            the replicated nodes and assignments, to which the plan is committed
 
-Each node then gets its orders in the reply to its next heartbeat, and `shardkv_ops/node/agent.py` carries them out.
-The planner consults these files:
+Each node then gets its orders in the reply to its next heartbeat, and `shardkv_ops/node/agent.py` carries them
+out. The planner consults these files:
 
     verdicts.py         when to give up a replica or a new group; `corrupt_logs.py` recognizes one cause
     placement.py        which node gets a replica, within the rule for hosts and zones in `domains.py`

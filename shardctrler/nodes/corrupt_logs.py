@@ -1,7 +1,7 @@
 """Recognises a replica whose Raft log is corrupt, and finds such replicas in the planner's history. Pure.
 
-Such a replica gives its node a `LogCorruption` as it exits (`shardkv_ops/process/exit_report.py`). Heartbeats and
-the list of nodes pass that on, so no message needs a certain wording.
+Such a replica gives its node a `LogCorruption` as it exits (`shardkv_ops/process/exit_report.py`). Heartbeats
+and the list of nodes pass that on, so no message needs a certain wording.
 
 An event of the history is replicated state, in which a new field would make older controllers diverge. So the
 event's reason is a *record* in the fixed format that all releases store. Only this module writes and reads it.

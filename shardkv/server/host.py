@@ -6,7 +6,7 @@ from shardkv.wire.status import ReplicaStatus, Throttling
 
 
 class GroupHost(Protocol):
-    """`shardkv_ops/process/serving/group_process.py::GroupProcess` implements this, and the simulator has its own.
+    """`process/serving/group_process.py::GroupProcess` implements this, and the simulator has its own.
 
     A server does not call its host from its constructor, so the host may be the object that creates it.
     """

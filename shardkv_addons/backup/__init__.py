@@ -20,6 +20,6 @@ The folders build on each other in this order:
     archiving/          the archiver, which writes the archive
     creation/           makes a backup, once or on a schedule
     restoring/          restores a cluster, or puts keys back
-
-It may import `observe/`, `raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
+    admin/              the steps of the archiver's and the restores' commands
+    cli/                the commands
 """

@@ -16,15 +16,15 @@ from shardkv.state.digests import Digest, DigestFormat, ShardRange
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.packed_pairs import PackedPairs, PairRun, join_runs
 from shardkv.wire.util.bounded_json import parse_json
-from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv.wire.util.text import MAX_TIME_MS
+from shardkv_ops.errors import ExplainedError
 
 # ---- Errors of backups and restores
 
 NEWER_COMMAND_ADVICE = "use the command of a newer version"
 
 
-class BackupError(ErrorWithKind, kind="BackupError"):
+class BackupError(ExplainedError, kind="BackupError"):
     """A backup cannot be made or used. The message gives the reason, and names the object if there is one."""
 
 

@@ -8,6 +8,4 @@ Begin with `workload.py`, which chooses the keys and the operations.
     idle_groups.py                      the warnings of an uneven load
     comparison.py, comparison_plot.py   saved runs side by side
     leftovers.py                        the cleanup after a kept or killed run
-
-It may import `client/`, `shardctrler/` and `wire/`.
 """

@@ -29,6 +29,4 @@ keys that this package writes. A task passes these files in order:
 uses of Celery's and kombu's internals.
 
 Applications import it through `shardkv/celery/__init__.py`.
-
-It may import `shardkv/__init__.py` and `wire/`.
 """

@@ -15,5 +15,5 @@ All these routes call that service, so this package has no rule about permission
 `errors.py` turns its errors into responses, `metrics.py` counts the requests, and `openapi.json` describes the
 API. The listener and the check of logins are in `shardkv_addons/proxy/`.
 
-It may import `access/`, `client/`, `gateway/`, `proxy/`, `shardctrler/` and `wire/`.
+It may import `proxy/`.
 """

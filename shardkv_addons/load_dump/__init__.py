@@ -1,4 +1,4 @@
-"""Import and export: the file formats and sources of `shardkv load` and `shardkv dump`.
+"""Import and export: `shardkv load` and `shardkv dump`, whose commands in `cli.py` call `transfer.py`.
 
 Begin with `files.py`, which chooses a file's format. Every source produces the records of `records.py`.
 
@@ -11,5 +11,5 @@ Begin with `files.py`, which chooses a file's format. Every source produces the 
 `row_keys.py` checks that no two rows of a table have the same key, and `distinct_keys.py` counts the keys of a
 load. `spool.py` keeps the records of checked files until they are loaded.
 
-It may import `wire/`.
+It may import `resp/__init__.py`, for the default prefix of the Redis proxy.
 """

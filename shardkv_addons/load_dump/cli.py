@@ -1,4 +1,4 @@
-"""The commands `load` and `dump`. The logic is in `shardkv_ops.admin`, the formats in `shardkv_addons.load_dump`."""
+"""The commands `load` and `dump`. Their logic is in `transfer.py`."""
 
 import codecs
 import gc
@@ -34,7 +34,7 @@ from shardkv_ops.cli.shared.clerk import open_clerk
 from shardkv_ops.cli.shared.common import MAX_NUMBER, NonEmptyPath
 from shardkv_ops.cli.shared.key_arguments import escaped_option, key_bytes, warn_about_escapes
 from shardkv_ops.cli.shared.options import cluster_options
-from shardkv_ops.cli.shared.output import format_bytes, format_value, print_json, print_line, print_result
+from shardkv_ops.cli.shared.output import format_bytes, format_value, print_json, print_line, print_result, warn
 from shardkv_ops.cli.shared.progress import counting_keys
 
 # The garbage collector runs after this many new objects, which is more than the batches in flight have.
@@ -375,7 +375,10 @@ def dump(
     if output == "json" and not name:
         raise click.UsageError("-o json needs FILE, because the keys go to standard output")
     with convert_errors(UnsupportedFormat, click.UsageError):
-        header, line_of = writer_for(form or format_for(name), apostrophe)
+        form = form or format_for(name)
+        header, line_of = writer_for(form, apostrophe)
+    if apostrophe and form == "jsonl":
+        warn("shardkv: --apostrophe is ignored for JSON Lines")
     wanted = key_bytes(prefix)
     to_terminal = not name and sys.stdout.isatty()
     with (

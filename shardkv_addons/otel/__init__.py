@@ -8,6 +8,4 @@ The clerk knows nothing of this package, which replaces methods of the client's 
     methods.py         says how each public method is traced, or why it is not
     wrappers.py        has the wrappers, which decide whether a call gets a span
     calls.py           fills in that span, and runs the hooks
-
-It may import `client/`, `shardkv/__init__.py` and `wire/`.
 """

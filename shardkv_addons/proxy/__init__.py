@@ -3,6 +3,9 @@
 A proxy has no permissions of its own. It acts for each client with that client's login, so the groups enforce
 all permissions and quotas. It keeps nothing on disk, and any number of proxies may serve one cluster.
 
+Begin with `run.py`.
+
+    cli.py          has the options that the two commands share
     run.py          runs a proxy as a process
     server.py       the base class of both proxies, with the listener
     tls_files.py    their TLS contexts
@@ -11,6 +14,4 @@ all permissions and quotas. It keeps nothing on disk, and any number of proxies 
     probe.py        asks the cluster whether it accepts a login, or the proxy itself
     audit.py        records logins and denials with the callers' addresses
     monitoring.py   the common metrics, and the port that serves them
-
-It may import `access/`, `client/`, `observe/`, `shardctrler/` and `wire/`.
 """

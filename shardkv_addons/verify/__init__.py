@@ -14,6 +14,4 @@ Begin with `judge.py`. Each file imports only those above it:
     sweep.py       the searches for the keys of applications, and for those of a killed run
 
 A run gets its clerks and its randomness from outside, so the simulator runs it too.
-
-It may import `client/`, `shardctrler/` and `wire/`.
 """

@@ -1,4 +1,4 @@
-"""The command `verify`: a load that checks every reply. The load and its rules are in `shardkv_addons.verify`."""
+"""The command `verify`: a load that checks every reply. `run.py` has the load, and `judge.py` its rules."""
 
 import logging
 import os

@@ -10,6 +10,4 @@ polls for that data, which passes these files in order:
 
 `heat.html` and `heat.js` are a second page, with the heat map. Both pages use `common.js` and `style.css`.
 `assets.py` bundles a page with those files, so that it is one response and needs no network.
-
-It may import `observe/`, `shardctrler/` and `wire/`.
 """

@@ -6,11 +6,10 @@ controllers and to every replica. It returns a result, or raises an error that `
 
     shard_map/  changes of the map, and the waits for their effect
     members/    the replicas of a group: membership, leadership, feature levels, founding and recovery
-    backups/    the archiver and restores
     access/     tokens and revocations
-    data/       imports, retained changes and undecided transactions
+    data/       room for bulk writes, retained changes and undecided transactions
     local/      the steps of `up` and `down`
     api/        `ShardAdmin` and `AsyncShardAdmin`
 
-It may import `backup/`, `client/`, `local/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
+It may import `client/`, `local/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
 """

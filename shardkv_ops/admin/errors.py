@@ -90,8 +90,8 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
     )
     from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
     from shardkv.wire.calls import Reason
-    from shardkv_addons.backup.manifest import BackupError
-    from shardkv_ops.local.errors import ClusterError, Interrupted
+    from shardkv_ops.errors import ExplainedError
+    from shardkv_ops.local.errors import Interrupted
 
     match error:
         case ControllerUnavailable(has_replied=True):
@@ -131,7 +131,7 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
             return with_upgrade_hint(f"refused ({error.kind}): {error}"), REJECTED
         case Interrupted():
             return str(error), INTERRUPTED
-        case BackupError() | ClusterError():
+        case ExplainedError():
             return with_upgrade_hint(str(error)), REJECTED
         case BadQuery() | ShardKVError() | BadCertificate() | BadSecretFile():
             return with_upgrade_hint(f"{error.kind}: {error}"), REJECTED

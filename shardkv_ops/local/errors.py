@@ -1,9 +1,9 @@
 """The errors of a local cluster."""
 
-from shardkv.wire.util.error_kind import ErrorWithKind
+from shardkv_ops.errors import ExplainedError
 
 
-class ClusterError(ErrorWithKind, kind="ClusterError"):
+class ClusterError(ExplainedError, kind="ClusterError"):
     """The cluster cannot be started or stopped. The text says why in one line."""
 
 

@@ -12,6 +12,7 @@ MANUAL = Path(os.environ.get("MANUAL_UNDER_TEST", ROOT))
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv", "shardkv_ops", "shardkv_addons", "bench")
 # These packages lie beside `shardkv`, and are imported as its subpackages through links in `shardkv/`.
 MOUNTED = PACKAGES[:4]
+PARTS = PACKAGES[4:7]  # The installed packages of the store, its operations and the add-ons.
 
 
 @dataclass(frozen=True)
@@ -52,9 +53,9 @@ class Source:
 
     @property
     def layer(self) -> str:
-        """The layer of `shardkv/` to which the file belongs, or empty for other files."""
+        """The folder of one of the three parts to which the file belongs, or empty for other files."""
         parts = self.name.split("/")
-        return parts[1] if parts[0] == "shardkv" and len(parts) > 2 else ""
+        return parts[1] if parts[0] in PARTS and len(parts) > 2 else ""
 
     @cached_property
     def imports(self) -> list[Import]:

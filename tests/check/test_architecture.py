@@ -6,7 +6,7 @@ from graphlib import TopologicalSorter
 import pytest
 
 from scripts import unasync
-from tests.check.layout import allowed_imports, violations
+from tests.check.layout import ENTRIES, allowed_imports, violations
 from tests.check.sources import ROOT, Source, find_import_cycle, sources
 
 FILES = {source.name: source for source in sources()}
@@ -19,8 +19,8 @@ def test_every_file_obeys_the_architecture_rules(name: str) -> None:
 
 
 def test_there_is_no_import_cycle() -> None:
-    """Imports for type checkers count too."""
-    assert find_import_cycle(list(FILES.values())) == []
+    """Imports for type checkers count too. The entries load lazily, so they are in no cycle."""
+    assert find_import_cycle([file for name, file in FILES.items() if name not in ENTRIES]) == []
 
 
 def test_no_folders_may_import_each_other() -> None:
@@ -38,13 +38,11 @@ def test_no_folders_may_import_each_other() -> None:
     assert "shardkv/storage/" in graph["shardkv/state/"]
 
 
-@pytest.mark.parametrize(
-    "folder", ["storage", "state", "server", "access", "observe", "web", "process", "node"]
-)
+@pytest.mark.parametrize("folder", ["storage", "state", "server", "access", "observe", "process", "node"])
 def test_no_server_imports_the_client(folder: str) -> None:
     """The gateway is a client itself, so a server's process loads one only through that."""
     for name in FILES:
-        if name.startswith(f"shardkv/{folder}/") and name.endswith("/__init__.py"):
+        if FILES[name].layer == folder and name.endswith("/__init__.py"):
             allowed = allowed_imports(name.rpartition("/")[0])
             assert not [path for path in allowed if path.startswith(("client/", "shardkv/__init__"))]
 
@@ -53,9 +51,9 @@ def test_the_wheel_has_every_folder() -> None:
     """If pyproject.toml lacks a folder, the wheel lacks it too, and no test in a checkout notices."""
     packages = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     folders = {name.rpartition("/")[0] for name in FILES if not name.startswith("bench/")}
-    mounted = {"shardkv/" + folder.removeprefix("shardkv/") for folder in folders}
-    mounted |= {"shardkv", "shardkv/deploy"}  # The second one has only data files.
-    assert {name.replace(".", "/") for name in packages} == mounted - {"shardkv/shardkv"}
+    mounted = {folder if folder.startswith("shardkv") else f"shardkv/{folder}" for folder in folders}
+    mounted.add("shardkv/deploy")  # It has only data files.
+    assert {name.replace(".", "/") for name in packages} == mounted
 
 
 # Each entry has a file, the code that is appended to it, and the rule that must detect it. The file may be new.
@@ -139,11 +137,6 @@ PLANTED = [
     ("shardkv_addons/celery/store.py", "result._maybe_set_cache(meta)", "private_names_stay_in_their_file"),
     ("shardkv_ops/testing/cluster.py", "from shardkv.celery import Backend", "celery_stays_apart"),
     (
-        "shardkv_addons/backup/cli/archive.py",
-        "from shardkv_ops.cli.run.up import up",
-        "imports_respect_folders",
-    ),
-    (
         "shardkv_ops/cli/run/up.py",
         "def late():\n    from shardkv_ops.cli.data import keys",
         "imports_respect_folders",
@@ -155,6 +148,10 @@ PLANTED = [
         "dependencies_stay_confined",
     ),
     ("shardkv/extra/__init__.py", "", "imports_respect_folders"),
+    ("shardkv/server/group.py", "import shardkv_ops.errors", "imports_respect_layers"),
+    ("shardkv_ops/admin/errors.py", "import shardkv_addons.backup.manifest", "imports_respect_layers"),
+    ("shardkv_addons/verify/run.py", "import shardkv_addons.benchmark.work", "imports_respect_folders"),
+    ("shardkv_ops/node/agent.py", "log = logging.getLogger(__name__)", "modules_ask_only_for_their_own_logger"),
     ("shardkv/helpers.py", "", "files_lie_in_known_folders"),
     ("shardkv/server/group.py", "import click", "dependencies_stay_confined"),
     ("shardkv/server/group.py", "import grpc", "dependencies_stay_confined"),

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.check.sources import ROOT, sources
+from tests.check.sources import PARTS, ROOT, sources
 
 MAX_FILES_WITHOUT_MAP = 10
 DEPLOY = ROOT / "deploy"
@@ -51,7 +51,9 @@ def test_everything_that_a_map_names_exists() -> None:
     for package in PACKAGES:
         folder = ROOT / package
         for path in paths_in(map_of(package)) - EXTERNAL_PATHS:
-            starts = [folder, folder.parent, ROOT / "shardkv", ROOT] if "/" in path else [folder]
+            starts = (
+                [folder, folder.parent, *(ROOT / part for part in PARTS), ROOT] if "/" in path else [folder]
+            )
             if not any((start / path).exists() for start in starts):
                 missing.append((package, path))
     assert not missing

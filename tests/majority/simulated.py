@@ -101,7 +101,8 @@ class SimulatedCluster(Cluster):
             "time.sleep": lambda seconds: self.wait(asyncio.sleep(seconds)),
             "random._urandom": rng.randbytes,
             "random.Random.__init__": lambda new, x=None: seed(new, rng.random() if x is None else x),
-            "shardkv_addons.backup.cli.restore_options.start_cleaner": nullcontext,  # It would be a real process.
+            # The cleaner would be a real process.
+            "shardkv_addons.backup.cli.restore_options.start_cleaner": nullcontext,
         }
         for name, replacement in replacements.items():
             self.stack.enter_context(mock.patch(name, replacement))

@@ -1,8 +1,8 @@
 """Deterministic simulation of a whole cluster, in one thread and on virtual time.
 
-Controllers, groups and clerks are the production classes, wired as in `shardkv_ops/process/serving/run.py`. Only
-disk and network are simulated, and all randomness comes from one seed. `tests/sim/checks/invariants.py` checks
-the replicas at every step.
+Controllers, groups and clerks are the production classes, wired as in `shardkv_ops/process/serving/run.py`.
+Only disk and network are simulated, and all randomness comes from one seed. `tests/sim/checks/invariants.py`
+checks the replicas at every step.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A readiness probe against a real listener without TLS. `tests/ops/node/test_readiness.py` has one with TLS."""
+"""A readiness probe against a real listener. `tests/ops/node/test_readiness.py` has one with TLS."""
 
 import asyncio
 from functools import partial

@@ -6,8 +6,8 @@ the status and the audit log report the problem.
 
 A server also rejects the certificates that its cluster has revoked (`TlsFiles.revoke`). That check ends the
 handshake itself, so it covers both directions and every protocol, before any login. The file of its own
-certificate may list some of them, which it then rejects from its start. `shardkv_ops/process/revocation_records.py`
-writes that list.
+certificate may list some of them, which it then rejects from its start.
+`shardkv_ops/process/revocation_records.py` writes that list.
 """
 
 import asyncio

@@ -3,6 +3,5 @@
 `archiving.py` keeps the archiver running that `archive_job.py` sets up. `restore.py` fills an empty cluster,
 and `put_back.py` puts missing keys into a running one.
 
-It may import `admin/*.py`, `admin/access/`, `admin/data/`, `backup/`, `client/`, `observe/`, `process/`,
-`shardctrler/` and `wire/`.
+It may import `backup/`.
 """

@@ -9,6 +9,5 @@ archive is complete. Begin with `archiver.py`:
     watermarks.py       writes the watermarks
     leases.py           makes the replicas keep the entries that are not stored yet
 
-It may import `backup/*.py`, `backup/history/`, `backup/retention/`, `backup/stores/`, `observe/`, `raft/`,
-`shardctrler/` and `wire/`.
+It may import `backup/*.py`, `backup/history/`, `backup/retention/` and `backup/stores/`.
 """

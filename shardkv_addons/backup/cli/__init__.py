@@ -2,5 +2,5 @@
 
 Their steps are in `shardkv_addons/backup/admin/`, and the mechanisms in `shardkv_addons/backup/`.
 
-It may import `admin/`, `backup/`, `cli/shared/`, `node/`, `observe/`, `process/` and `wire/`.
+It may import `backup/`.
 """

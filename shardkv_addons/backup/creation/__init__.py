@@ -13,6 +13,5 @@ views, and each group's log up to that time, into chunks, and writes the manifes
     chunk_writer.py         writes the chunks that the store lacks
     schedule.py             makes backups at intervals, and prunes the old ones
 
-It may import `backup/*.py`, `backup/archiving/`, `backup/history/`, `backup/retention/`, `backup/stores/`,
-`observe/`, `raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
+It may import `backup/*.py`, `backup/archiving/`, `backup/history/`, `backup/retention/` and `backup/stores/`.
 """

@@ -15,5 +15,5 @@ the group that held it last. The first six files follow that order. Begin with `
     last_freeze.py      finds the last migration whose target may have failed
     account_records.py  stores and reads each version of the users, quotas and revocations
 
-It may import `backup/*.py`, `backup/stores/`, `raft/`, `shardctrler/`, `state/` and `wire/`.
+It may import `backup/*.py` and `backup/stores/`.
 """

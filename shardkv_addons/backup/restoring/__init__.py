@@ -8,9 +8,7 @@ cluster. Begin with `restore.py`:
     rebuilt_group.py        loads one group's state, and replays its log
     cut_window.py           finds a complete cut if the archive ends within a transaction or a migration
     slices.py               measures the rebuilt data in small key ranges
-    placement.py            assigns those ranges to groups, within the space of their disks
-    layout.py               decides whether the empty cluster's shards must change for that
-    assignment.py           splits and moves them
+    layout.py               decides whether the empty cluster's shards must change, so that those ranges fit
     cluster_writer.py       locks the cluster's shards, writes the data, and reopens them
     restored_accounts.py    computes the users and quotas to restore
     put_back.py             copies only the keys that the cluster lacks
@@ -18,6 +16,5 @@ cluster. Begin with `restore.py`:
     incident_times.py       dates the incidents in which writes may have been lost
     incident_advice.py      words the warnings about them
 
-It may import `backup/*.py`, `backup/history/`, `backup/retention/`, `backup/stores/`, `client/`, `observe/`,
-`raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
+It may import `backup/*.py`, `backup/history/`, `backup/retention/` and `backup/stores/`.
 """

@@ -10,5 +10,5 @@ A deletion removes a manifest, and then sweeps the chunks that no other manifest
     incident_holds.py   exempts the last intact backup before an incident from pruning
     corrupt_backups.py  remembers the backups that have failed their verification
 
-It may import `backup/*.py`, `backup/history/`, `backup/stores/`, `state/` and `wire/`.
+It may import `backup/*.py`, `backup/history/` and `backup/stores/`.
 """

@@ -10,5 +10,5 @@ The other folders read and write objects only through `Store`. Begin with `store
     read_ahead.py       fetches the next objects while the caller uses one
     clusters.py         tells apart the clusters that share a store
 
-It may import `backup/*.py`, `raft/`, `shardctrler/` and `wire/`.
+It may import `backup/*.py`.
 """

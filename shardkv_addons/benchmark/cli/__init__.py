@@ -1,4 +1,4 @@
-"""The commands `bench` and `verify`. Their loads are in `shardkv_addons/benchmark/` and `shardkv_addons/verify/`.
+"""The command `bench`: its options, its changes of the map, and its output.
 
-It may import `admin/`, `benchmark/`, `cli/shared/`, `client/`, `shardctrler/`, `verify/` and `wire/`.
+It may import `benchmark/`.
 """

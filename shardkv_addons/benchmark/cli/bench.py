@@ -1,4 +1,4 @@
-"""The command `bench`: a closed-loop or open-loop load test. The load generator is in `shardkv_addons.benchmark`."""
+"""The command `bench`: a closed-loop or open-loop load test. The load generator is in the folder above."""
 
 import os
 import re

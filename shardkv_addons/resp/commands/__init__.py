@@ -2,5 +2,5 @@
 
 A new command needs a row in `COMMANDS` of `resp/dispatch.py`, and a place in `READS` if it only reads.
 
-It may import `client/`, `resp/` and `wire/`.
+It may import `resp/`.
 """

@@ -1,5 +1,4 @@
-"""Operations on a cluster's data: imports and exports, retained changes and undecided transactions.
+"""Operations on a cluster's data: room for bulk writes, retained changes and undecided transactions.
 
-It may import `admin/*.py`, `admin/shard_map/`, `backup/`, `client/`, `load_dump/`, `observe/`, `shardctrler/`
-and `wire/`.
+It may import `admin/*.py`, `admin/shard_map/`, `client/`, `observe/`, `shardctrler/` and `wire/`.
 """

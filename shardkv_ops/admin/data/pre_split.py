@@ -1,6 +1,6 @@
 """Pre-splits a running cluster for a bulk write, which could fill a group before the balancer reacts.
 
-It plans like a restore (`admin/shard_map/slice_placement.py`), but for the free space, and from a sample of the
+It plans like a restore (`slice_placement.py`), but for the free space, and from a sample of the
 keys. The sizes are uncompressed, because RocksDB does not compress recent writes.
 """
 

@@ -1,10 +1,8 @@
-"""The commands that run one process in the foreground: a controller, a group's replica or a proxy."""
+"""The commands that run one process in the foreground: a controller or a group's replica."""
 
 import os
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -15,20 +13,17 @@ from shardkv.shardctrler.balance.modes import DRY_RUN, MODES
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.resolver import is_ip_address, is_loopback, resolve_blocking
 from shardkv.wire.security.other_machines import HOW_TO_OPEN, OPEN_VARIABLE
-from shardkv.wire.util.address import HTTP_PORT, bare_host, single_address, split_address, split_addresses
-from shardkv.wire.util.extras import install_advice
-from shardkv_addons.resp import PREFIX
-from shardkv_ops.admin.errors import Failed, convert_errors
+from shardkv.wire.util.address import single_address, split_address, split_addresses
+from shardkv_ops.admin.errors import Failed
 from shardkv_ops.cli.shared.common import (
+    LazyGroup,
     NonEmptyPath,
     Number,
-    PrintableText,
-    Seconds,
     handle_errors,
     output_option,
     parsed_with,
 )
-from shardkv_ops.cli.shared.options import find_controllers, find_tls, tls_options
+from shardkv_ops.cli.shared.options import find_tls, tls_options
 from shardkv_ops.cli.shared.output import warn
 from shardkv_ops.cli.shared.server_options import (
     CACHE_MB,
@@ -49,10 +44,11 @@ from shardkv_ops.process.options import ProcessOptions
 from shardkv_ops.process.secret_file import SECRET, local_cluster_secret_file
 from shardkv_ops.process.serving.run import CannotServe, run
 
+PROXY_COMMANDS = {"http": "shardkv_addons.http.cli:http", "redis": "shardkv_addons.resp.cli:redis"}
 LOOKUP_SECONDS = 30.0  # A host that does not resolve in this time does not count as loopback.
 
 
-@click.group(context_settings={"auto_envvar_prefix": "SHARDKV"})
+@click.group(cls=LazyGroup, lazy=PROXY_COMMANDS, context_settings={"auto_envvar_prefix": "SHARDKV"})
 def serve() -> None:
     """Run one process in the foreground, until SIGTERM.
 
@@ -70,14 +66,6 @@ def serve() -> None:
 
 
 _parse_address = parsed_with(lambda value: single_address(value) if value else "")
-
-
-def _parse_host(context: click.Context, parameter: click.Parameter, value: str) -> str:
-    """Validate a host. Reject an empty one, as from an unset variable, which would mean every interface."""
-    try:
-        return bare_host(value)
-    except ValueError as error:
-        raise click.BadParameter(f"{error}; 0.0.0.0 is every interface") from None
 
 
 def _replica_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -311,209 +299,3 @@ def group(max_key_bytes: int, max_value_bytes: int, scrub_rate: int, cache_mb: i
             options, limits=limits, scrub_bytes_per_second=scrub_rate << 20, cache_bytes=cache_mb << 20
         )
     )
-
-
-def _proxy_address_options(default_port: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """The options that both proxies begin with: where they listen, and where the cluster is."""
-    port_option = click.option(
-        "--port",
-        type=click.IntRange(0, 65535),
-        default=default_port,
-        show_default=True,
-        # Kubernetes sets SHARDKV_REDIS_PORT to a URL if there is a service `shardkv-redis`, and so for HTTP.
-        allow_from_autoenv=False,
-        help="Port to listen on.",
-    )
-    host_option = click.option(
-        "--host",
-        default="127.0.0.1",
-        callback=_parse_host,
-        show_default=True,
-        help="Address to listen on. Without TLS, tokens and data travel unencrypted.",
-    )
-    controllers_option = click.option(
-        "--controllers",
-        envvar="SHARDKV_CONTROLLERS",
-        metavar="HOST:PORT,…",
-        help="Addresses of the controllers. By default ./data/cluster.json names them.",
-    )
-    plaintext_option = click.option(
-        "--plaintext",
-        is_flag=True,
-        help="Serve clients without TLS, and use it only to the cluster. --host must be a loopback address.",
-    )
-    metrics_option = click.option(
-        "--metrics",
-        callback=parsed_with(lambda address: address and single_address(address)),
-        metavar="HOST:PORT",
-        help="Serve /metrics, /ready and /health at this address, without TLS or a login.",
-    )
-    open_option = click.option(
-        "--no-access-control",
-        is_flag=True,
-        envvar=OPEN_VARIABLE,
-        help=f"Serve other machines even while access control is off. {OPEN_VARIABLE}=1 does the same.",
-    )
-    return lambda command: port_option(
-        host_option(controllers_option(plaintext_option(open_option(metrics_option(command)))))
-    )
-
-
-@serve.command()
-@_proxy_address_options(default_port=6379)
-@click.option(
-    "--prefix",
-    type=PrintableText(),
-    default=PREFIX,
-    show_default=True,
-    help="Prefix of the keys of Redis clients in the cluster. The number of the database follows it.",
-)
-@click.option(
-    "--timeout",
-    type=Seconds(),
-    default=4.0,
-    show_default=True,
-    help=(
-        "Timeout of each command in seconds. Keep it below the clients' socket_timeout, after which they retry."
-    ),
-)
-@tls_options
-@output_option
-@handle_errors
-def redis(
-    port: int,
-    host: str,
-    controllers: str | None,
-    plaintext: bool,
-    no_access_control: bool,
-    metrics: str | None,
-    prefix: str,
-    timeout: float,
-    output: str,
-) -> None:
-    """Run the Redis proxy, so that Redis clients can use the cluster.
-
-    Consecutive commands of a pipeline share round trips. At SIGTERM, the proxy replies to the commands that
-    have arrived, and then exits, which takes at most 8 seconds.
-
-    In a transaction, each key counts as at most one read and one write. So a transaction can set 16,000 keys
-    across two groups, or increment 8,192 keys in one group.
-
-    DEL can have any size. It is atomic up to about 8,000 keys with 64 MiB of values, and its count is always
-    exact.
-
-    \b
-    Example, beside an application:
-      shardkv serve redis --port 6379 --controllers c1:7400,c2:7400,c3:7400
-    """
-    from shardkv_addons.proxy.run import CannotOpen, run_proxy
-    from shardkv_addons.resp.proxy import RedisProxy
-
-    _rotate_proxy_log()
-    tls = find_tls()
-    create = partial(RedisProxy, find_controllers(controllers), timeout, prefix)
-    announce = partial(_announce_proxy, "Redis", host, tls is not None, no_access_control, output)
-    with convert_errors(CannotOpen, Failed):
-        run_proxy(
-            create,
-            host,
-            port,
-            tls,
-            announce,
-            is_plaintext=plaintext,
-            is_open=no_access_control,
-            metrics=metrics,
-        )
-
-
-@serve.command()
-@_proxy_address_options(default_port=HTTP_PORT)
-@click.option(
-    "--allow-host",
-    "host_names",
-    type=PrintableText(),
-    multiple=True,
-    metavar="NAME",
-    help="Host name under which clients reach the proxy without TLS, besides localhost. Repeat it for several.",
-)
-@click.option(
-    "--timeout",
-    type=Seconds(),
-    default=10.0,
-    show_default=True,
-    help="Timeout in seconds of each request that has no header Connect-Timeout-Ms.",
-)
-@tls_options
-@output_option
-@handle_errors
-def http(
-    port: int,
-    host: str,
-    controllers: str | None,
-    plaintext: bool,
-    no_access_control: bool,
-    metrics: str | None,
-    host_names: tuple[str, ...],
-    timeout: float,
-    output: str,
-) -> None:
-    """Run the HTTP proxy, so that HTTP clients can use the cluster.
-
-    It serves keys at /v1/kv/KEY, and every method of the gRPC service KV by the Connect protocol. The routes
-    are described at /v1/openapi.json.
-
-    \b
-    Example, beside an application:
-      shardkv serve http --port 7480 --controllers c1:7400,c2:7400,c3:7400
-    """
-    if find_spec("aiohttp") is None:
-        raise Failed(f"the HTTP proxy needs the package aiohttp: {install_advice('web')}")
-    from shardkv_addons.http.proxy import HttpProxy
-    from shardkv_addons.proxy.run import CannotOpen, run_proxy
-
-    _rotate_proxy_log()
-    tls = find_tls()
-    create = partial(HttpProxy, find_controllers(controllers), timeout, (host, *host_names))
-    announce = partial(_announce_proxy, "HTTP", host, tls is not None, no_access_control, output)
-    with convert_errors(CannotOpen, Failed):
-        run_proxy(
-            create,
-            host,
-            port,
-            tls,
-            announce,
-            is_plaintext=plaintext,
-            is_open=no_access_control,
-            metrics=metrics,
-        )
-
-
-def _rotate_proxy_log() -> None:
-    """Keep a proxy from waiting for its log, and bound that log if `shardkv up` has started the proxy."""
-    from shardkv_ops.observe.exporting.log_output import queue_unhandled_warnings, rotate_in_background
-    from shardkv_ops.process.child import log_from_parent
-
-    queue_unhandled_warnings()
-    file = log_from_parent()
-    if file is not None:
-        rotate_in_background(file)
-
-
-def _announce_proxy(protocol: str, host: str, has_tls: bool, is_open: bool, output: str, port: int) -> None:
-    """Print a proxy's address, and warn if other machines can reach it."""
-    at = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    click.echo(f"{protocol} clients are served at {at}", err=output == "json")
-    if is_loopback(host):
-        return
-    if not has_tls:
-        click.echo(
-            f"! {at} is open to other machines WITHOUT TLS, so anyone on the network path can read tokens "
-            "and data: start it with --tls-cert, --tls-key and --tls-ca",
-            err=True,
-        )
-    if is_open:
-        click.echo(
-            f"! anyone who reaches {at} can read and change everything while access control is off: "
-            "`shardkv admin access enable` switches it on",
-            err=True,
-        )

@@ -10,5 +10,5 @@ Begin with `common.py`.
     Wording     `waiting.py` says what `--wait` waits for, `map_changes.py` what was split and moved, and
                 `departed_groups.py` which groups have left.
 
-It may import `admin/`, `client/`, `load_dump/`, `local/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
+It may import `admin/`, `client/`, `local/`, `observe/`, `process/`, `shardctrler/` and `wire/`.
 """

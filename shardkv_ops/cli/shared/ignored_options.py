@@ -45,15 +45,6 @@ def _is_set(value: object) -> bool:
     return value is not None and value is not False and value != ""  # The number 0 is a value.
 
 
-def _dumps_json(values: Mapping[str, Any]) -> bool:
-    from shardkv_addons.load_dump.files import UnsupportedFormat, format_for  # Only `dump` needs this.
-
-    try:
-        return (values["--format"] or format_for(str(values["file"] or ""))) == "jsonl"
-    except UnsupportedFormat:
-        return False  # The command reports this.
-
-
 FOR_DIRECTORY = Condition("unless URL begins with s3://", lambda values: not values["url"].startswith("s3://"))
 FOR_STATIC_FILE = Condition("except for `prometheus`", lambda values: values["file"] != "prometheus")
 # The keys are an option, for all commands that have it, or a command with an option.
@@ -70,7 +61,6 @@ IGNORED_WHEN = {
     "certs --host": [_with("--client")],
     "certs --group": [_with("--client")],
     "certs --replica": [_with("--client")],
-    "dump --apostrophe": [Condition("for JSON Lines", _dumps_json)],
     "init --replace-after": [_with("--recover")],
     "load --encoding": [_with("--from")],
     "load --dialect": [_with_format("jsonl"), _with_format("map")],

@@ -17,5 +17,5 @@ requests from the network to it. Begin with `run.py`:
     cpu_usage.py            measures the machine's CPU usage for the balancer
 
 It may import `access/`, `gateway/`, `observe/`, `process/*.py`, `process/cluster_wide/`, `process/directory/`,
-`raft/`, `server/`, `shardctrler/`, `state/`, `storage/`, `web/` and `wire/`.
+`raft/`, `server/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

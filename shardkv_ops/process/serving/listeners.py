@@ -9,6 +9,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
+from importlib import import_module
 from random import Random
 
 from shardkv.access.authorizer import AccessControl
@@ -40,6 +41,7 @@ from shardkv_ops.process.serving.wiring import Server
 
 log = logging.getLogger("shardkv.process.serving.listeners")
 
+WEB_PAGE_MODULE = "shardkv_addons.web.server"  # The page is an add-on, so it is loaded by its name.
 USERS_POLL_SECONDS = 0.5  # The interval of polling whether the users are known yet.
 HEAT_SECONDS = 2.0  # The timeout for getting the heat map that the web page shows.
 
@@ -113,8 +115,7 @@ class Listeners:
         if not options.web:
             return
         try:
-            # The import is late, because the package is large and most processes do not need it.
-            from shardkv_addons.web.server import Page, open_page
+            web = import_module(WEB_PAGE_MODULE)
         except ImportError:
             raise CannotStart(f"--web needs the package aiohttp: {install_advice('web')}") from None
         host, port = split_address(options.web)
@@ -144,7 +145,7 @@ class Listeners:
             *options.web_names,
             *(split_address(at)[0] for at in (options.web, options.address)),
         }
-        page = Page(
+        page = web.Page(
             options.cluster,
             fetch,
             authorizer.page_rejection,
@@ -155,7 +156,7 @@ class Listeners:
             view.shard_counters,
         )
         try:
-            stop = await open_page(page, host, port, context, self._descriptors.pages, self._audit)
+            stop = await web.open_page(page, host, port, context, self._descriptors.pages, self._audit)
         except OSError as error:
             raise _cannot_listen(options.web, "--web", error) from None
         self._stops.append(stop)

@@ -1,8 +1,8 @@
 """Makes the archiver take *readings*, as earlier releases did for a group without the cluster time.
 
 A reading compares the wall clock of a group's leader with that of the majority. A restore of such an archive
-corrects the leader's entries by them (`shardkv_addons/backup/history/entry_times.py`), and trusts them. So there is
-none in case of doubt.
+corrects the leader's entries by them (`shardkv_addons/backup/history/entry_times.py`), and trusts them. So
+there is none in case of doubt.
 """
 
 import asyncio

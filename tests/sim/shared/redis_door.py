@@ -77,7 +77,7 @@ def outcome_of(reply: object) -> Outcome:
 
 
 async def read_reply(reader: asyncio.StreamReader) -> object:
-    """An int, bytes, None or a list. Any other reply is its line as a str, as in `tests/addons/resp/raw_client.py`."""
+    """An int, bytes, None or a list. Any other reply is its line as a str, as in `raw_client.py`."""
     line = (await reader.readuntil(b"\r\n"))[:-2]
     kind, rest = line[:1], line[1:]
     if kind == b":":
