@@ -38,7 +38,7 @@ def addons() -> list[str]:
 
 
 def internal_names(addon: str) -> set[tuple[str, str]]:
-    """Return each name that an add-on takes from the other parts, with its file, unless `shardkv` exports it."""
+    """Return the names that an add-on takes from the other parts, with their files, except the public ones."""
     files = [source for source in sources() if source.name.startswith(f"shardkv_addons/{addon}/")]
     return {name for source in files for name in internal_names_in(source)}
 
