@@ -11,18 +11,19 @@ import pytest
 
 from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.rpc.dialer import Connection
+from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security import secret_rotation
-from shardkv.wire.security.auth import NodeLogin
+from shardkv.wire.security.auth import Login, NodeLogin
 from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import RotationFailed, SecretRotation, Step, secrets_after
-from shardkv.wire.security.secrets import MAX_SECRETS, Secrets, key_id
+from shardkv.wire.security.secrets import MAX_SECRETS, Secrets, Verifier, key_id
 from shardkv_ops.process import secret_file
 from shardkv_ops.process.secret_file import BadSecretFile, SecretFile, fresh_secret, read_secrets, write_secrets
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
 from tests.sim.loop import run
-from tests.wire.streams import B, Server, run_scenario
+from tests.wire.streams import TOKEN, A, B, Server, dialled, run_scenario
 
 
 class Processes(Dialer):
@@ -167,6 +168,26 @@ def test_a_connection_uses_the_new_secret_before_the_old_one_is_rejected() -> No
         await eventually(lambda: lost, seconds=30)
         assert isinstance(lost[0], Unreachable) and not broke
         await connection.close()
+        server.close()
+
+    run_scenario(scenario)
+
+
+def test_a_denied_new_login_denies_only_the_calls_that_were_not_sent() -> None:
+    """After a denial, a caller may report that a write had no effect, or send a poll again as it was."""
+
+    async def scenario() -> None:
+        server = await Server().open()
+        async with dialled(server.address, Login("app", TOKEN)) as connection:
+            sent = asyncio.create_task(connection.call("slow", b"", 20))
+            await eventually(lambda: server.calls, seconds=30)
+            server.greeter = Authenticator(A, Secrets(), (), {"app": Verifier.of("another token")}.get)
+            connection.log_in_again()
+            assert parse_reply(await connection.call("echo", b"", 20))[0] is Code.DENIED
+            with pytest.raises(Unreachable) as failed:
+                await sent
+            assert failed.value.was_sent
+        server.may_answer.set()
         server.close()
 
     run_scenario(scenario)
