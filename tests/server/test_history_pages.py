@@ -165,6 +165,34 @@ def test_one_iteration_builds_only_one_large_reply_and_shares_it(large_changes, 
     run(scenario())
 
 
+def test_a_poll_gets_its_turn_while_another_watcher_needs_a_large_reply_in_every_iteration(monkeypatch):
+    monkeypatch.setattr(watching, "LARGE_REPLY_CHANGES", 0)
+    machine = new_machine()
+    machine.apply(entries((1000, step) for step in [*BEGINNING, PUT_ONE]))
+    service = watching.WatchService(REPLICA, machine)
+    served = []
+
+    async def poll_until(*ends):
+        for end in ends:
+            await service._reply(
+                (WatchSegment(((b"a/", end),), WatchCursor(machine.incarnation, 2, 1)),), False, 0
+            )
+            served.append(end)
+            await asyncio.sleep(0)
+
+    async def scenario():
+        async with asyncio.TaskGroup() as watchers:
+            # These two begin in the next iteration, in which they run before the busy watcher's turn ends.
+            cancelled = watchers.create_task(poll_until(b"c"))
+            watchers.create_task(poll_until(b"d"))
+            await poll_until(b"b")
+            cancelled.cancel()
+            await poll_until(*[b"b%d" % number for number in range(20)])
+        assert served.index(b"d") <= 2 and len(served) == 22
+
+    run(scenario())
+
+
 @in_virtual_time
 async def test_watchers_at_the_same_position_share_one_read_of_the_log(monkeypatch):
     machine, scans = restarted_after(*BEGINNING, PUT_ONE), []
