@@ -35,6 +35,7 @@ from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier, key_id
 from shardkv_ops.admin.access.tokens import new_token
 from shardkv_ops.process.serving.user_sources import _confirm_membership
+from tests.helpers.runners import run_with
 from tests.server.sample_frames import frame
 from tests.wire.streams import SECRET as CLUSTER_SECRET
 from tests.wire.streams import TOKEN, Server, dialled, run_scenario
@@ -678,32 +679,30 @@ def test_the_fast_path_admits_a_frame_only_as_the_full_check_would(authorizer, q
     assert found == expected
 
 
-def test_a_stream_checks_the_keys_and_replaces_the_session_of_each_write_of_a_restricted_user():
-    async def scenario():
-        accounts = change(Accounts(), name="root", create=True, role="admin")
-        verifier = Verifier.of(TOKEN).encode()
-        accounts = change(
-            accounts, name="app", create=True, role="read-write", verifier=verifier, prefixes=[b"app/"]
-        ).with_access_control(True)
-        access = AccessControl(lambda: accounts, Member("c", 1, 1), Secrets([CLUSTER_SECRET]), False, Limits())
-        server = await Server(authorizer=access).open()
-        async with dialled(server.address, Login("app", TOKEN)) as connection:
+@run_with(run_scenario)
+async def test_a_stream_checks_the_keys_and_replaces_the_session_of_each_write_of_a_restricted_user():
+    accounts = change(Accounts(), name="root", create=True, role="admin")
+    verifier = Verifier.of(TOKEN).encode()
+    accounts = change(
+        accounts, name="app", create=True, role="read-write", verifier=verifier, prefixes=[b"app/"]
+    ).with_access_control(True)
+    access = AccessControl(lambda: accounts, Member("c", 1, 1), Secrets([CLUSTER_SECRET]), False, Limits())
+    server = await Server(authorizer=access).open()
+    async with dialled(server.address, Login("app", TOKEN)) as connection:
 
-            async def received(key):
-                section = frames.pack_section(1, b"s" * 16, 0, bytes([PUT]), [1], [key], [b"v"])
-                reply = await connection.call("kv.write", frames.pack_frame(frames.WRITE, 0, 0, [section]), 5.0)
-                (echoed,) = frames.unpack_sections(reply[1:])
-                assert echoed.session == user_session(b"s" * 16, "app")
-                return echoed.kinds[0]
+        async def received(key):
+            section = frames.pack_section(1, b"s" * 16, 0, bytes([PUT]), [1], [key], [b"v"])
+            reply = await connection.call("kv.write", frames.pack_frame(frames.WRITE, 0, 0, [section]), 5.0)
+            (echoed,) = frames.unpack_sections(reply[1:])
+            assert echoed.session == user_session(b"s" * 16, "app")
+            return echoed.kinds[0]
 
-            keys = (b"app/1", b"app/2", b"other", b"app/3")
-            assert [await received(key) for key in keys] == [PUT, PUT, frames.FORBIDDEN, PUT]
-            accounts = change(accounts, name="app", prefixes=[b"other"], set_prefixes=True)
-            server.streams[0].recheck()
-            assert [await received(key) for key in (b"other", b"app/1")] == [PUT, frames.FORBIDDEN]
-        server.close()
-
-    run_scenario(scenario)
+        keys = (b"app/1", b"app/2", b"other", b"app/3")
+        assert [await received(key) for key in keys] == [PUT, PUT, frames.FORBIDDEN, PUT]
+        accounts = change(accounts, name="app", prefixes=[b"other"], set_prefixes=True)
+        server.streams[0].recheck()
+        assert [await received(key) for key in (b"other", b"app/1")] == [PUT, frames.FORBIDDEN]
+    server.close()
 
 
 @pytest.mark.parametrize(
@@ -715,31 +714,31 @@ def test_a_stream_checks_the_keys_and_replaces_the_session_of_each_write_of_a_re
         (lambda accounts: accounts.with_quota(ctl.Quota(user="app", bytes=1)), Code.BUSY, False),
     ],
 )
-def test_a_stream_authorizes_a_users_reads_once_until_the_users_change(monkeypatch, lose, code, reaches_server):
-    async def scenario():
-        accounts = change(Accounts(), name="root", create=True, role="admin")
-        verifier = Verifier.of(TOKEN).encode()
-        accounts = change(
-            accounts, name="app", create=True, role="read-write", verifier=verifier
-        ).with_access_control(True)
-        access = AccessControl(lambda: accounts, Member("c", 1, 1), Secrets([CLUSTER_SECRET]), False, Limits())
-        judged = []
-        monkeypatch.setattr(
-            access, "rejection", lambda *call: judged.append(call) or AccessControl.rejection(access, *call)
+@run_with(run_scenario)
+async def test_a_stream_authorizes_a_users_reads_once_until_the_users_change(
+    *, monkeypatch, lose, code, reaches_server
+):
+    accounts = change(Accounts(), name="root", create=True, role="admin")
+    verifier = Verifier.of(TOKEN).encode()
+    accounts = change(
+        accounts, name="app", create=True, role="read-write", verifier=verifier
+    ).with_access_control(True)
+    access = AccessControl(lambda: accounts, Member("c", 1, 1), Secrets([CLUSTER_SECRET]), False, Limits())
+    judged = []
+    monkeypatch.setattr(
+        access, "rejection", lambda *call: judged.append(call) or AccessControl.rejection(access, *call)
+    )
+    server = await Server(authorizer=access).open()
+    async with dialled(server.address, Login("app", TOKEN)) as connection:
+        for _ in range(3):
+            assert await connection.call("kv.read", READ_OTHER, 5.0) == b"\0" + READ_OTHER
+        assert len(judged) == 1
+        accounts = lose(accounts)
+        server.streams[0].recheck()
+        for _ in range(2 if code is Code.BUSY else 1):  # The first call uses up the quota.
+            answered = await connection.call("kv.read", READ_OTHER, 5.0)
+        assert answered[0] == code
+        assert not reaches_server or server.calls[-1][1] != READ_OTHER, (
+            "the server sees which keys are forbidden"
         )
-        server = await Server(authorizer=access).open()
-        async with dialled(server.address, Login("app", TOKEN)) as connection:
-            for _ in range(3):
-                assert await connection.call("kv.read", READ_OTHER, 5.0) == b"\0" + READ_OTHER
-            assert len(judged) == 1
-            accounts = lose(accounts)
-            server.streams[0].recheck()
-            for _ in range(2 if code is Code.BUSY else 1):  # The first call uses up the quota.
-                answered = await connection.call("kv.read", READ_OTHER, 5.0)
-            assert answered[0] == code
-            assert not reaches_server or server.calls[-1][1] != READ_OTHER, (
-                "the server sees which keys are forbidden"
-            )
-        server.close()
-
-    run_scenario(scenario)
+    server.close()

@@ -14,7 +14,8 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.secrets import Secrets
 from tests.gateway.grpc_world import FrontEnd, RpcFailure
-from tests.sim import loop
+from tests.helpers.runners import run_with
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.wire.streams import SECRET, TOKEN, USERS, A, Server, dialled, run_scenario
 
 APP = User("app", Role.READ_WRITE, verifier=USERS["app"])
@@ -45,65 +46,57 @@ class Replica:
         (lambda replica: replica.catch_up(keeps_user=False), "kv.write", Code.OK),  # It has had its effect.
     ],
 )
-def test_a_stream_checks_the_reply_to_a_read(is_batched, event, method, code):
-    async def scenario():
-        replica = Replica()
-        server = await Server(authorizer=replica.access).open()
+@run_with(run_scenario)
+async def test_a_stream_checks_the_reply_to_a_read(*, is_batched, event, method, code):
+    replica = Replica()
+    server = await Server(authorizer=replica.access).open()
 
-        async def handle(method, payload):
-            event(replica)
-            server.streams[-1].recheck()
-            return ok_reply(b"")
+    async def handle(method, payload):
+        event(replica)
+        server.streams[-1].recheck()
+        return ok_reply(b"")
 
-        def start(method, payload, owner, on_reply):
-            asyncio.ensure_future(handle(method, payload)).add_done_callback(
-                lambda task: on_reply(task.result())
-            )
-            return True
+    def start(method, payload, owner, on_reply):
+        asyncio.ensure_future(handle(method, payload)).add_done_callback(lambda task: on_reply(task.result()))
+        return True
 
-        async with dialled(server.address, Login("app", TOKEN)) as connection:
-            await connection.call("kv.status", b"", 5.0)
-            server.streams[-1]._handler = handle
-            server.streams[-1]._batch_handler = start if is_batched else None
-            assert parse_reply(await connection.call(method, b"", 5.0))[0] is code
-        server.close()
-
-    run_scenario(scenario)
+    async with dialled(server.address, Login("app", TOKEN)) as connection:
+        await connection.call("kv.status", b"", 5.0)
+        server.streams[-1]._handler = handle
+        server.streams[-1]._batch_handler = start if is_batched else None
+        assert parse_reply(await connection.call(method, b"", 5.0))[0] is code
+    server.close()
 
 
 @pytest.mark.parametrize("keeps_user", [False, True])
 @pytest.mark.parametrize("is_behind_at_first", [False, True])
 @pytest.mark.parametrize("method", ["Get", "Watch"])
-def test_a_grpc_call_waits_for_the_users_that_decide_it(method, is_behind_at_first, keeps_user):
-    async def scenario():
-        replica = Replica()
+@in_virtual_time
+async def test_a_grpc_call_waits_for_the_users_that_decide_it(method, is_behind_at_first, keeps_user):
+    replica = Replica()
 
-        def lag():
-            replica.fall_behind()
-            asyncio.get_running_loop().call_later(1.0, replica.catch_up, keeps_user)
+    def lag():
+        replica.fall_behind()
+        asyncio.get_running_loop().call_later(1.0, replica.catch_up, keeps_user)
 
-        async def get(request, context):
-            if not is_behind_at_first:
-                lag()
-            return pb.GetReply(value=b"value")
-
-        async def watch(request, context):
-            yield await get(request, context)
-
-        if is_behind_at_first:
+    async def get(request, context):
+        if not is_behind_at_first:
             lag()
-        request = pb.GetRequest(key=b"key") if method == "Get" else pb.WatchRequest()
-        call = FrontEnd(SimpleNamespace(Get=get, Watch=watch), replica.access).call(
-            method, request, 5.0, BEARER
-        )
-        if keeps_user:
-            assert (await call).value == b"value"
-        else:
-            with pytest.raises(RpcFailure) as failure:
-                await call
-            assert failure.value.code == "PERMISSION_DENIED"
+        return pb.GetReply(value=b"value")
 
-    loop.run(scenario())
+    async def watch(request, context):
+        yield await get(request, context)
+
+    if is_behind_at_first:
+        lag()
+    request = pb.GetRequest(key=b"key") if method == "Get" else pb.WatchRequest()
+    call = FrontEnd(SimpleNamespace(Get=get, Watch=watch), replica.access).call(method, request, 5.0, BEARER)
+    if keeps_user:
+        assert (await call).value == b"value"
+    else:
+        with pytest.raises(RpcFailure) as failure:
+            await call
+        assert failure.value.code == "PERMISSION_DENIED"
 
 
 def test_only_the_right_token_reveals_that_a_user_is_disabled():

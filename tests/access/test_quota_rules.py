@@ -26,6 +26,7 @@ from shardkv.wire.util.limits import TokenBucket
 from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.diagnosing.throttling import describe_throttling, throttled_users
 from tests.helpers.cases import examples
+from tests.helpers.runners import on_a_real_loop
 
 
 @settings(max_examples=examples(200), deadline=None)
@@ -77,30 +78,28 @@ def test_an_owner_without_a_slot_always_gets_one(steps: list[tuple[bool, int]]) 
     assert sum(greedy.try_acquire("greedy") for _ in range(100)) == 10, "one owner alone gets half of the slots"
 
 
-def test_owners_take_turns_and_a_cancelled_one_delays_no_other() -> None:
-    async def scenario() -> None:
-        turns, order = FairLock(), list[str]()
+@on_a_real_loop
+async def test_owners_take_turns_and_a_cancelled_one_delays_no_other() -> None:
+    turns, order = FairLock(), list[str]()
 
-        async def work(owner: str) -> None:
-            await turns.acquire(owner)
-            order.append(owner)
-            await asyncio.sleep(0)
-            turns.release()
-
-        await turns.acquire("first")
-        tasks = [asyncio.create_task(work(owner)) for owner in "aaaabbc"]
+    async def work(owner: str) -> None:
+        await turns.acquire(owner)
+        order.append(owner)
         await asyncio.sleep(0)
-        tasks[1].cancel()
         turns.release()
-        given_and_left = asyncio.create_task(work("d"))
-        await asyncio.sleep(0)
-        given_and_left.cancel()
-        await asyncio.gather(*tasks, given_and_left, return_exceptions=True)
-        assert order == ["a", "b", "c", "a", "b", "a"]
-        async with asyncio.timeout(1.0):
-            await turns.acquire("last")
 
-    asyncio.run(scenario())
+    await turns.acquire("first")
+    tasks = [asyncio.create_task(work(owner)) for owner in "aaaabbc"]
+    await asyncio.sleep(0)
+    tasks[1].cancel()
+    turns.release()
+    given_and_left = asyncio.create_task(work("d"))
+    await asyncio.sleep(0)
+    given_and_left.cancel()
+    await asyncio.gather(*tasks, given_and_left, return_exceptions=True)
+    assert order == ["a", "b", "c", "a", "b", "a"]
+    async with asyncio.timeout(1.0):
+        await turns.acquire("last")
 
 
 def test_a_transaction_counts_for_each_prefix_that_it_touches_and_is_not_overtaken(accounts: Accounts) -> None:

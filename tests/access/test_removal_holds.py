@@ -58,20 +58,17 @@ async def reads(dialer, process):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_follower_fetches_a_missed_removal_from_its_peers(restarts):
-    @secured
-    async def scenario(world):
-        leaver, innocent = await prepare(world)
-        lagging = await follower(world)
-        assert await reads(leaver, lagging) == [b"value"] * 2
-        await removal_missed_by(world, lagging)
-        if restarts:
-            await world.restart(lagging)
-        await asyncio.sleep(4)
-        assert await reads(leaver, lagging) == [None] * 2
-        assert await reads(innocent, lagging) == [b"value"] * 2
-
-    scenario()
+@secured
+async def test_a_follower_fetches_a_missed_removal_from_its_peers(world, *, restarts):
+    leaver, innocent = await prepare(world)
+    lagging = await follower(world)
+    assert await reads(leaver, lagging) == [b"value"] * 2
+    await removal_missed_by(world, lagging)
+    if restarts:
+        await world.restart(lagging)
+    await asyncio.sleep(4)
+    assert await reads(leaver, lagging) == [None] * 2
+    assert await reads(innocent, lagging) == [b"value"] * 2
 
 
 async def hang(real, server, payload):

@@ -102,16 +102,13 @@ async def cancel_and_close(clerk):
         (close_snapshot, close),
     ],
 )
-def test_a_snapshot_is_closed_after_its_call_has_ended(set_up, afterwards):
-    @in_small_world
-    async def scenario(world):
-        clerk, call = await set_up(world)
-        assert await seconds_of(call) == about(TIMEOUT)
-        assert has_open_snapshot(world)
-        await afterwards(clerk)
-        assert not has_open_snapshot(world)
-
-    scenario()
+@in_small_world
+async def test_a_snapshot_is_closed_after_its_call_has_ended(world, *, set_up, afterwards):
+    clerk, call = await set_up(world)
+    assert await seconds_of(call) == about(TIMEOUT)
+    assert has_open_snapshot(world)
+    await afterwards(clerk)
+    assert not has_open_snapshot(world)
 
 
 @in_small_world
@@ -226,33 +223,27 @@ async def leave(block, before_the_end, error):
 
 
 @pytest.mark.parametrize("open_block", [lock_block, queue_block])
-def test_the_end_of_a_block_does_not_wait_for_a_second_timeout(open_block):
-    @in_small_world
-    async def scenario(world):
-        rival = world.clerk()
-        await rival.queue("queue").put("job")
-        for error, seconds in [(None, 2), (KeyError, 2), (OutcomeUnknown, 1), (Unavailable, 1)]:
-            clerk = world.clerk(2)
-            leaving = leave(await open_block(clerk), partial(silence, world, clerk), error)
-            assert await seconds_of(leaving, KeyError, ShardKVError) == about(seconds)
-            world.network.blocked_links.clear()
-            await asyncio.sleep(5)  # The next round needs what the clean-up frees, long before its TTL ends.
-        await leave(await open_block(rival), lambda: None, None)
-
-    scenario()
+@in_small_world
+async def test_the_end_of_a_block_does_not_wait_for_a_second_timeout(world, *, open_block):
+    rival = world.clerk()
+    await rival.queue("queue").put("job")
+    for error, seconds in [(None, 2), (KeyError, 2), (OutcomeUnknown, 1), (Unavailable, 1)]:
+        clerk = world.clerk(2)
+        leaving = leave(await open_block(clerk), partial(silence, world, clerk), error)
+        assert await seconds_of(leaving, KeyError, ShardKVError) == about(seconds)
+        world.network.blocked_links.clear()
+        await asyncio.sleep(5)  # The next round needs what the clean-up frees, long before its TTL ends.
+    await leave(await open_block(rival), lambda: None, None)
 
 
 @pytest.mark.parametrize("open_block", [lock_block, queue_block])
-def test_on_a_healthy_cluster_a_block_has_cleaned_up_even_after_a_timeout(open_block):
-    @in_small_world
-    async def scenario(world):
-        clerk = world.clerk()
-        await clerk.queue("queue").put("job")
-        for _ in range(2):
-            with pytest.raises(DeadlineExceeded, match="it ends the block"):
-                await leave(await open_block(clerk), lambda: None, DeadlineExceeded)
-
-    scenario()
+@in_small_world
+async def test_on_a_healthy_cluster_a_block_has_cleaned_up_even_after_a_timeout(world, *, open_block):
+    clerk = world.clerk()
+    await clerk.queue("queue").put("job")
+    for _ in range(2):
+        with pytest.raises(DeadlineExceeded, match="it ends the block"):
+            await leave(await open_block(clerk), lambda: None, DeadlineExceeded)
 
 
 def test_the_block_of_a_blocking_lock_follows_the_same_rule():

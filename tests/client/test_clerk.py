@@ -17,6 +17,7 @@ from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc.interface import Dialer
 from tests.doubles.dialling import Scripted, gone
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 
 
@@ -55,22 +56,20 @@ class OneGroup(Dialer):
     async def close(self) -> None: ...
 
 
-def test_a_reply_that_arrives_after_the_caller_gave_up_leaves_nothing_behind() -> None:
-    async def scenario() -> None:
-        dialer = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
-            await clerk.put("k", "first")
-            dialer.gate.clear()
-            with pytest.raises(OutcomeUnknown):
-                await clerk.put("k", "late", timeout=0.1)
-            dialer.gate.set()
-            await clerk.put("k", "next")
-            for session in clerk._core.operations._sessions.values():
-                assert not session._done and not session._outstanding
-                assert session.acked_below == session.next_seq == 4
-            assert not clerk._core.operations.outstanding
-
-    run(scenario())
+@in_virtual_time
+async def test_a_reply_that_arrives_after_the_caller_gave_up_leaves_nothing_behind() -> None:
+    dialer = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
+        await clerk.put("k", "first")
+        dialer.gate.clear()
+        with pytest.raises(OutcomeUnknown):
+            await clerk.put("k", "late", timeout=0.1)
+        dialer.gate.set()
+        await clerk.put("k", "next")
+        for session in clerk._core.operations._sessions.values():
+            assert not session._done and not session._outstanding
+            assert session.acked_below == session.next_seq == 4
+        assert not clerk._core.operations.outstanding
 
 
 def test_concurrent_callers_share_frames_and_a_single_caller_never_waits() -> None:
@@ -158,41 +157,36 @@ def test_each_replica_has_two_frames_of_reads_from_any_replica() -> None:
     run(asyncio.wait_for(scenario(), 30))
 
 
-def test_each_of_several_groups_gets_nearly_all_of_its_callers_in_one_frame() -> None:
+@in_virtual_time
+async def test_each_of_several_groups_gets_nearly_all_of_its_callers_in_one_frame() -> None:
     """A second frame keeps a single group busy. With several groups, fuller frames are cheaper overall."""
+    dialer = OneGroup()
+    dialer.config = config = Config()
+    change = planner.initialize(config, 4)
+    assert change is not None
+    config.apply(change)
+    config.apply(planner.join(config, [Group(gid, (f"g:{gid}",)) for gid in range(1, 5)]))
+    async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
 
-    async def scenario() -> None:
-        dialer = OneGroup()
-        dialer.config = config = Config()
-        change = planner.initialize(config, 4)
-        assert change is not None
-        config.apply(change)
-        config.apply(planner.join(config, [Group(gid, (f"g:{gid}",)) for gid in range(1, 5)]))
-        async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
+        async def call(key: bytes) -> None:
+            for _ in range(10):
+                await clerk.put(key, "v")
 
-            async def call(key: bytes) -> None:
-                for _ in range(10):
-                    await clerk.put(key, "v")
-
-            starts = [shard.start for shard in config.shards()]
-            await asyncio.gather(*(call(start + b"/%d" % n) for start in starts for n in range(100)))
-            assert len(dialer.frames) <= 50, "4,000 puts share few frames"
-
-    run(scenario())
+        starts = [shard.start for shard in config.shards()]
+        await asyncio.gather(*(call(start + b"/%d" % n) for start in starts for n in range(100)))
+        assert len(dialer.frames) <= 50, "4,000 puts share few frames"
 
 
-def test_a_reply_that_does_not_match_the_request_is_rejected() -> None:
-    async def scenario() -> None:
-        dialer = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
-            await clerk.put("k", "v")
-            dialer.short_by = 1
-            with pytest.raises(OutcomeUnknown, match="the reply does not match the request"):
-                await clerk.put("k", "v", timeout=0.2)
-            dialer.short_by = 0
-            await clerk.put("k", "v")
-
-    run(scenario())
+@in_virtual_time
+async def test_a_reply_that_does_not_match_the_request_is_rejected() -> None:
+    dialer = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
+        await clerk.put("k", "v")
+        dialer.short_by = 1
+        with pytest.raises(OutcomeUnknown, match="the reply does not match the request"):
+            await clerk.put("k", "v", timeout=0.2)
+        dialer.short_by = 0
+        await clerk.put("k", "v")
 
 
 def unreachable() -> bytes:
@@ -245,20 +239,17 @@ class Divided(Scripted):
 
 
 @pytest.mark.parametrize("why", [lambda: reject(Code.NOT_LEADER, "g:1"), unreachable])
-def test_a_replica_that_rejects_writes_is_not_retried_forever(why: Callable[[], bytes]) -> None:
+@in_virtual_time
+async def test_a_replica_that_rejects_writes_is_not_retried_forever(why: Callable[[], bytes]) -> None:
     """It is down, or names itself as the leader although its disk is stalled. Another replica will lead."""
-
-    async def scenario() -> None:
-        asked = 0
-        for seed in range(8):  # Half of the clerks start with this replica.
-            group = Divided({"g:1": why})
-            async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(seed)) as clerk:
-                await clerk.put("k", "v", timeout=5.0)
-                await clerk.put("k", "v", timeout=5.0)
-            asked += group.refused
-        assert 0 < asked < 8
-
-    run(scenario())
+    asked = 0
+    for seed in range(8):  # Half of the clerks start with this replica.
+        group = Divided({"g:1": why})
+        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(seed)) as clerk:
+            await clerk.put("k", "v", timeout=5.0)
+            await clerk.put("k", "v", timeout=5.0)
+        asked += group.refused
+    assert 0 < asked < 8
 
 
 def test_a_leader_that_was_not_elected_yet_is_not_lost() -> None:
@@ -301,69 +292,58 @@ def test_a_write_waits_for_a_quota_that_is_free_in_a_millisecond() -> None:
     run(scenario())
 
 
-def test_two_replicas_that_redirect_to_each_other_are_retried_with_backoff() -> None:
-    async def scenario() -> None:
-        names = {"g:1": lambda: reject(Code.NOT_LEADER, "g:2"), "g:2": lambda: reject(Code.NOT_LEADER, "g:1")}
-        group = Divided(names)
-        async with AsyncShardClerk(["c:1"], dialer=group) as clerk:
-            with pytest.raises(DeadlineExceeded, match="not the leader"):
-                await clerk.put("k", "v", timeout=1.0)
-        assert group.refused < 100
-
-    run(scenario())
+@in_virtual_time
+async def test_two_replicas_that_redirect_to_each_other_are_retried_with_backoff() -> None:
+    names = {"g:1": lambda: reject(Code.NOT_LEADER, "g:2"), "g:2": lambda: reject(Code.NOT_LEADER, "g:1")}
+    group = Divided(names)
+    async with AsyncShardClerk(["c:1"], dialer=group) as clerk:
+        with pytest.raises(DeadlineExceeded, match="not the leader"):
+            await clerk.put("k", "v", timeout=1.0)
+    assert group.refused < 100
 
 
 @pytest.mark.costly
-def test_a_dead_group_costs_a_clerk_little_cpu() -> None:
+@in_virtual_time
+async def test_a_dead_group_costs_a_clerk_little_cpu() -> None:
     """Resending 20,000 writes twenty times a second would delay the other groups' writes by 40 ms."""
-
-    async def scenario() -> None:
-        dialer = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
-            await clerk.put("k", "first")
-            dialer.is_dead, dialer.frames, dialer.questions = True, [], 0
-            calls = asyncio.gather(*(clerk.put(str(n), "", timeout=60) for n in range(2000)))
-            await asyncio.sleep(10)
-            assert sum(dialer.frames) < 3 * 10 * 2000
-            assert dialer.questions <= 10, "the clerk must not flood the controllers"
-            dialer.is_dead = False
-            await asyncio.wait_for(calls, 1)
-            dialer.is_dead, dialer.frames = True, []
-            call = asyncio.create_task(clerk.put("k", "a single frame is lost"))
-            while not dialer.frames:
-                await asyncio.sleep(0)
-            dialer.is_dead = False
-            await asyncio.wait_for(call, 0.1)
-
-    run(scenario())
+    dialer = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=dialer) as clerk:
+        await clerk.put("k", "first")
+        dialer.is_dead, dialer.frames, dialer.questions = True, [], 0
+        calls = asyncio.gather(*(clerk.put(str(n), "", timeout=60) for n in range(2000)))
+        await asyncio.sleep(10)
+        assert sum(dialer.frames) < 3 * 10 * 2000
+        assert dialer.questions <= 10, "the clerk must not flood the controllers"
+        dialer.is_dead = False
+        await asyncio.wait_for(calls, 1)
+        dialer.is_dead, dialer.frames = True, []
+        call = asyncio.create_task(clerk.put("k", "a single frame is lost"))
+        while not dialer.frames:
+            await asyncio.sleep(0)
+        dialer.is_dead = False
+        await asyncio.wait_for(call, 0.1)
 
 
-def test_a_hint_does_not_override_the_addresses_in_the_map() -> None:
+@in_virtual_time
+async def test_a_hint_does_not_override_the_addresses_in_the_map() -> None:
     """The hint may come from a group that learnt those addresses long ago."""
-
-    async def scenario() -> None:
-        async with AsyncShardClerk(["c:1"], dialer=OneGroup()) as clerk:
-            await clerk.put("k", "v")
-            clerk._core._router.on_wrong_group(1, 1, 1, ("old:1",))
-            assert clerk._core._router.addresses(1) == ("g:1",)
-
-    run(scenario())
+    async with AsyncShardClerk(["c:1"], dialer=OneGroup()) as clerk:
+        await clerk.put("k", "v")
+        clerk._core._router.on_wrong_group(1, 1, 1, ("old:1",))
+        assert clerk._core._router.addresses(1) == ("g:1",)
 
 
 # The last call for the map ends with a long timeout, and the next one has begun by the time of the error.
 @pytest.mark.parametrize("timeout", [3.0, 10.0, 30.0])
-def test_an_error_without_controllers_reports_the_failure_of_each(timeout: float) -> None:
+@in_virtual_time
+async def test_an_error_without_controllers_reports_the_failure_of_each(timeout: float) -> None:
     """The error must not name the timeout of one attempt, when the caller has waited much longer."""
-
-    async def scenario() -> None:
-        async with AsyncShardClerk(["c:1", "d:1"], dialer=Scripted(gone), timeout=timeout) as clerk:
-            with pytest.raises(Unavailable) as failed:
-                await clerk.get("k")
-            assert asyncio.get_running_loop().time() < timeout + 0.1, "the call ends within its timeout"
-        message = "no controller replied (c:1: connection refused; d:1: connection refused)"
-        assert str(failed.value) == f"key 'k': not sent: {message}"
-
-    run(scenario())
+    async with AsyncShardClerk(["c:1", "d:1"], dialer=Scripted(gone), timeout=timeout) as clerk:
+        with pytest.raises(Unavailable) as failed:
+            await clerk.get("k")
+        assert asyncio.get_running_loop().time() < timeout + 0.1, "the call ends within its timeout"
+    message = "no controller replied (c:1: connection refused; d:1: connection refused)"
+    assert str(failed.value) == f"key 'k': not sent: {message}"
 
 
 def test_an_error_names_its_key_whatever_is_in_it() -> None:

@@ -14,7 +14,7 @@ from shardkv.client._sync import driver
 from shardkv.testing import ThrowawayCluster
 from tests.client.both_clerks import both_clerks, done
 from tests.client.one_group import OneGroup
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 @pytest.fixture
@@ -65,12 +65,10 @@ def test_a_copy_is_reset_by_a_fork_and_then_closes_the_core_that_it_opens(new_cl
         close.assert_called_once()
 
 
-def test_a_copy_of_an_async_clerk_outlives_the_original():
-    async def main():
-        async with copy.copy(AsyncShardClerk(["c:1"], dialer=OneGroup())) as clerk:
-            assert await clerk.incr("n") == 1
-
-    run(main())
+@in_virtual_time
+async def test_a_copy_of_an_async_clerk_outlives_the_original():
+    async with copy.copy(AsyncShardClerk(["c:1"], dialer=OneGroup())) as clerk:
+        assert await clerk.incr("n") == 1
 
 
 def test_a_copy_that_is_made_during_a_wake_up_wakes_the_thread_itself(new_clerk):

@@ -78,27 +78,24 @@ async def test_entries_distinguish_permanent_expiring_absent_and_locked_keys(wor
 
 
 @pytest.mark.costly
-def test_a_value_is_never_read_with_the_ttl_of_another_write():
-    @in_world(groups=(1,), shards=1, controllers=1)
-    async def scenario(world):
-        writer, reader, seen = world.clerk(), world.clerk(), set()
+@in_world(groups=(1,), shards=1, controllers=1)
+async def test_a_value_is_never_read_with_the_ttl_of_another_write(world):
+    writer, reader, seen = world.clerk(), world.clerk(), set()
 
-        async def write():
-            while True:
-                await writer.put("k", "expiring", ttl=50)
-                await asyncio.sleep(world.rng.uniform(0.05, 0.1))
-                await writer.delete("k")
-                await writer.put("k", "permanent")
-                await asyncio.sleep(world.rng.uniform(0.05, 0.1))
+    async def write():
+        while True:
+            await writer.put("k", "expiring", ttl=50)
+            await asyncio.sleep(world.rng.uniform(0.05, 0.1))
+            await writer.delete("k")
+            await writer.put("k", "permanent")
+            await asyncio.sleep(world.rng.uniform(0.05, 0.1))
 
-        writing = asyncio.ensure_future(write())
-        for _ in range(150):
-            entries = [await reader.get_entry("k"), *[entry async for _, entry in reader.scan_entries()]]
-            seen.update((entry.value, entry.ttl is None) for entry in entries if entry)
-        writing.cancel()
-        assert seen == {(b"expiring", False), (b"permanent", True)}
-
-    scenario()
+    writing = asyncio.ensure_future(write())
+    for _ in range(150):
+        entries = [await reader.get_entry("k"), *[entry async for _, entry in reader.scan_entries()]]
+        seen.update((entry.value, entry.ttl is None) for entry in entries if entry)
+    writing.cancel()
+    assert seen == {(b"expiring", False), (b"permanent", True)}
 
 
 @pytest.mark.costly
@@ -106,23 +103,20 @@ def test_a_value_is_never_read_with_the_ttl_of_another_write():
     "written", cases([HIGH, None, LOW], fast=1), ids=["two groups", "read-only", "one group"]
 )
 @pytest.mark.parametrize(("before", "after"), [(100, 200), (100, None), (None, 100), (100, "unchanged")])
-def test_a_commit_fails_if_and_only_if_the_deadline_has_changed(written, before, after):
-    @in_world(shards=2, controllers=1)
-    async def scenario(world):
-        clerk, other = world.clerk(), world.clerk()
-        await clerk.put(LOW, "v", ttl=before)
-        with contextlib.nullcontext() if after == "unchanged" else pytest.raises(TransactionConflict):
-            async with clerk.transaction() as tx:
-                assert (await tx.get_entry(LOW)).value == b"v"
-                await tx.get("another")
-                await asyncio.sleep(3)
-                if after != "unchanged":
-                    await other.expire(LOW, after)
-                if written:
-                    tx.put(written, "new")
-        assert not written or (await clerk.get(written) == b"new") == (after == "unchanged")
-
-    scenario()
+@in_world(shards=2, controllers=1)
+async def test_a_commit_fails_if_and_only_if_the_deadline_has_changed(world, *, written, before, after):
+    clerk, other = world.clerk(), world.clerk()
+    await clerk.put(LOW, "v", ttl=before)
+    with contextlib.nullcontext() if after == "unchanged" else pytest.raises(TransactionConflict):
+        async with clerk.transaction() as tx:
+            assert (await tx.get_entry(LOW)).value == b"v"
+            await tx.get("another")
+            await asyncio.sleep(3)
+            if after != "unchanged":
+                await other.expire(LOW, after)
+            if written:
+                tx.put(written, "new")
+    assert not written or (await clerk.get(written) == b"new") == (after == "unchanged")
 
 
 @in_world(groups=(1,), shards=1, controllers=1)
@@ -168,27 +162,24 @@ async def test_a_transaction_sees_the_ttls_of_its_own_writes(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("keys", cases([[LOW, HIGH], [LOW]], fast=1), ids=["two groups", "one group"])
-def test_puts_that_keep_the_ttl_do_not_move_the_deadline(keys):
-    @in_world(shards=2, controllers=1)
-    async def scenario(world):
-        clerk, clock = world.clerk(), asyncio.get_running_loop().time
-        for key in keys:
-            await clerk.put(key, "v", ttl=10)
-        began = clock()
+@in_world(shards=2, controllers=1)
+async def test_puts_that_keep_the_ttl_do_not_move_the_deadline(world, *, keys):
+    clerk, clock = world.clerk(), asyncio.get_running_loop().time
+    for key in keys:
+        await clerk.put(key, "v", ttl=10)
+    began = clock()
 
-        async def rewrite(tx):
-            entries = await tx.get_entries(keys)
-            await asyncio.sleep(0.5)
-            for key in keys if all(entries.values()) else ():
-                tx.put(key, "new", keep_ttl=True)
-            return entries[LOW]
+    async def rewrite(tx):
+        entries = await tx.get_entries(keys)
+        await asyncio.sleep(0.5)
+        for key in keys if all(entries.values()) else ():
+            tx.put(key, "new", keep_ttl=True)
+        return entries[LOW]
 
-        values = set()
-        while (entry := await clerk.transact(rewrite)) and clock() < began + 60:
-            values.add(entry.value)
-        assert values == {b"v", b"new"} and 9 < clock() - began < 20
-
-    scenario()
+    values = set()
+    while (entry := await clerk.transact(rewrite)) and clock() < began + 60:
+        values.add(entry.value)
+    assert values == {b"v", b"new"} and 9 < clock() - began < 20
 
 
 @pytest.mark.parametrize("reads_deadline", [False, True])

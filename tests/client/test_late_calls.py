@@ -166,22 +166,15 @@ in_two_groups = in_world(replicas=1, controllers=1, shards=2, seed=1)
 
 @pytest.mark.costly
 @pytest.mark.parametrize("timeout", [0.5, 3.0])
-def test_no_call_is_late_if_all_servers_become_silent(timeout):
-    @in_two_groups
-    async def scenario(world):
-        assert await late_calls(world, timeout, USES, list(world.processes)) == {}
-
-    scenario()
+@in_two_groups
+async def test_no_call_is_late_if_all_servers_become_silent(world, *, timeout):
+    assert await late_calls(world, timeout, USES, list(world.processes)) == {}
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("gid", [CONTROLLERS, 1, 2])
-def test_no_call_is_late_if_one_group_becomes_silent(gid):
+@in_two_groups
+async def test_no_call_is_late_if_one_group_becomes_silent(world, *, gid):
     """A call with a timeout per request may rightly go on with the other groups, so it is left out."""
-
-    @in_two_groups
-    async def scenario(world):
-        uses = {name: use for name, use in USES.items() if not use.is_per_request}
-        assert await late_calls(world, 0.5, uses, [process.address for process in world.of(gid)]) == {}
-
-    scenario()
+    uses = {name: use for name, use in USES.items() if not use.is_per_request}
+    assert await late_calls(world, 0.5, uses, [process.address for process in world.of(gid)]) == {}

@@ -10,6 +10,7 @@ import pytest
 from shardkv import JSON, ShardKVError, TransactionConflict, TransactionMisused
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS
 from tests.helpers.cases import cases
+from tests.helpers.runners import run_with
 from tests.server.retained_changes import retain
 from tests.sim.world import in_world
 
@@ -116,15 +117,13 @@ async def nested_atomic(rng, clerk):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(5), fast=2))
-def test_random_transactions_and_batches(seed):
-    async def scenario(world):
-        rng, clerk, results = Random(seed), world.clerk(), []
-        for _ in range(150):
-            call = rng.choice([random_atomic, random_atomic, nested_atomic, random_transaction, random_batch])
-            results.append((await outcome(call(rng, clerk)), await stored(clerk)))
-        return results
-
-    same_results(scenario)
+@run_with(same_results)
+async def test_random_transactions_and_batches(world, *, seed):
+    rng, clerk, results = Random(seed), world.clerk(), []
+    for _ in range(150):
+        call = rng.choice([random_atomic, random_atomic, nested_atomic, random_transaction, random_batch])
+        results.append((await outcome(call(rng, clerk)), await stored(clerk)))
+    return results
 
 
 # ---- Other calls
@@ -174,21 +173,19 @@ CALLS = [
 
 
 @pytest.mark.costly
-def test_other_calls_outside_and_inside_a_transaction():
+@run_with(same_results)
+async def test_other_calls_outside_and_inside_a_transaction(world):
     async def inside(clerk, call):
         async with clerk.transaction():
             return await call(clerk)
 
-    async def scenario(world):
-        await retain(world, b"z/")
-        clerk, results = world.clerk(), []
-        for call in CALLS:
-            for run in (call, lambda clerk, call=call: inside(clerk, call)):
-                await clerk.atomic().put(LOW, "1").put(HIGH, "1").commit()
-                results.append((await outcome(run(clerk)), await stored(clerk)))
-        return results
-
-    same_results(scenario)
+    await retain(world, b"z/")
+    clerk, results = world.clerk(), []
+    for call in CALLS:
+        for run in (call, lambda clerk, call=call: inside(clerk, call)):
+            await clerk.atomic().put(LOW, "1").put(HIGH, "1").commit()
+            results.append((await outcome(run(clerk)), await stored(clerk)))
+    return results
 
 
 # ---- The cases in which `commit` and `execute` must imitate one group

@@ -179,7 +179,8 @@ async def test_puts_that_keep_the_ttl_stay_in_order_with_other_writes() -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("other_key", [b"0/other", b"\xff"], ids=["one group", "two groups"])
-def test_a_transaction_keeps_a_ttl_and_revives_no_expired_key(other_key) -> None:
+@in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
+async def test_a_transaction_keeps_a_ttl_and_revives_no_expired_key(world: World, *, other_key) -> None:
     async def save(tx, pause_seconds):
         if await tx.get(b"0/session") is None:
             return False
@@ -195,22 +196,18 @@ def test_a_transaction_keeps_a_ttl_and_revives_no_expired_key(other_key) -> None
         builder = view.atomic().expect_version(b"0/session", version).put(other_key, b"")
         return await builder.put(b"0/session", b"newer", keep_ttl=True).commit()
 
-    @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
-    async def scenario(world: World) -> None:
-        await world.wait_for_levels()
-        clerk = world.clerk()
-        for view in (clerk, clerk.namespace(b"")):
-            await view.put(b"0/session", b"old", ttl=5)
-            assert await view.transact(save, 1)
-            assert (await view.get(other_key), await view.ttl(other_key)) == (b"new", inf)
-            assert await save_if(view, (await view.get_entry(b"0/session")).version)
-            entry = await view.get_entry(b"0/session")
-            assert entry.value == b"newer" and 3 < entry.ttl < 4
-            assert not await view.transact(save, 5)
-            assert not await save_if(view, entry.version)
-            assert not await view.exists(b"0/session")
-
-    scenario()
+    await world.wait_for_levels()
+    clerk = world.clerk()
+    for view in (clerk, clerk.namespace(b"")):
+        await view.put(b"0/session", b"old", ttl=5)
+        assert await view.transact(save, 1)
+        assert (await view.get(other_key), await view.ttl(other_key)) == (b"new", inf)
+        assert await save_if(view, (await view.get_entry(b"0/session")).version)
+        entry = await view.get_entry(b"0/session")
+        assert entry.value == b"newer" and 3 < entry.ttl < 4
+        assert not await view.transact(save, 5)
+        assert not await save_if(view, entry.version)
+        assert not await view.exists(b"0/session")
 
 
 @in_virtual_time

@@ -81,15 +81,12 @@ async def overruns(
 
 @pytest.mark.costly
 @pytest.mark.parametrize("is_warm", [False, True], ids=["before the first call", "later"])
-def test_no_server_replies(is_warm: bool) -> None:
-    @in_world(replicas=1, controllers=1)
-    async def scenario(world: World) -> None:
-        def isolate(clerk: str) -> None:
-            world.network.isolate(clerk, world.processes)
+@in_world(replicas=1, controllers=1)
+async def test_no_server_replies(world: World, *, is_warm: bool) -> None:
+    def isolate(clerk: str) -> None:
+        world.network.isolate(clerk, world.processes)
 
-        assert not await overruns(world, CALLS, isolate, is_warm, must_fail=True)
-
-    scenario()
+    assert not await overruns(world, CALLS, isolate, is_warm, must_fail=True)
 
 
 @pytest.mark.costly

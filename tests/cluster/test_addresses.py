@@ -170,24 +170,22 @@ def test_a_running_migration_continues_at_the_new_address() -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("given_addresses", [["g3-1:1"], ["nowhere:1"]], ids=["incomplete", "wrong"])
-def test_a_join_that_names_wrong_addresses_corrects_itself(given_addresses: list[str]) -> None:
+@in_world(groups=(1,), controllers=1)
+async def test_a_join_that_names_wrong_addresses_corrects_itself(
+    world: World, *, given_addresses: list[str]
+) -> None:
     """The join comes before the group runs, so the group gets shards while the map has the wrong addresses."""
-
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
+    clerk = world.clerk()
+    for n in range(20):
+        await clerk.put(bytes([33 + 4 * n]), b"%d" % n)
+    request = pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=3, addresses=given_addresses)]))
+    await world.controller.admin(request, 60.0)
+    addresses = await world.start_group(3)
+    await world.settle()
+    assert sorted((await world.config()).groups[3].addresses) == addresses
+    for asks in (clerk, world.clerk()):
         for n in range(20):
-            await clerk.put(bytes([33 + 4 * n]), b"%d" % n)
-        request = pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=3, addresses=given_addresses)]))
-        await world.controller.admin(request, 60.0)
-        addresses = await world.start_group(3)
-        await world.settle()
-        assert sorted((await world.config()).groups[3].addresses) == addresses
-        for asks in (clerk, world.clerk()):
-            for n in range(20):
-                assert await asks.get(bytes([33 + 4 * n])) == b"%d" % n
-
-    scenario()
+            assert await asks.get(bytes([33 + 4 * n])) == b"%d" % n
 
 
 @in_world(groups=(1,), controllers=3)

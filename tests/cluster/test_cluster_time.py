@@ -65,42 +65,36 @@ def test_one_wrong_clock_does_not_change_the_times_of_entries(fault, place, repl
 
 
 @pytest.mark.parametrize("wrong_ms", [DAY_MS, -DAY_MS])
-def test_a_group_that_is_founded_with_a_wrong_clock_gets_the_controllers_time(wrong_ms):
-    @in_world(groups=(), replicas=1)
-    async def scenario(world):
-        for process in world.processes.values():
-            process.skew_ms = 0
-        process = world._add(1, 1, {1: "g1-1:1"})
-        process.skew_ms = wrong_ms
-        await world.start(process)
-        await world.join(1)
-        await world.wait_for_levels()
-        assert abs(await dating_error_ms(world, world.clerk())) <= AGREEMENT_MS
-
-    scenario()
+@in_world(groups=(), replicas=1)
+async def test_a_group_that_is_founded_with_a_wrong_clock_gets_the_controllers_time(world, *, wrong_ms):
+    for process in world.processes.values():
+        process.skew_ms = 0
+    process = world._add(1, 1, {1: "g1-1:1"})
+    process.skew_ms = wrong_ms
+    await world.start(process)
+    await world.join(1)
+    await world.wait_for_levels()
+    assert abs(await dating_error_ms(world, world.clerk())) <= AGREEMENT_MS
 
 
 @pytest.mark.parametrize("wrong_ms", [DAY_MS, 0, -DAY_MS])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_group_without_controllers_serves_and_dates_nothing_in_the_future(wrong_ms, restarts):
-    @in_world(groups=(1,), replicas=1, controllers=1)
-    async def scenario(world):
-        await set_clocks_right(world)
-        clerk = world.clerk()
-        await clerk.put("key", "value")
-        (process,) = world.of(1)
-        world.kill(*world.of(CONTROLLER))
-        if restarts:
-            world.kill(process)
-        process.skew_ms = wrong_ms
-        await asyncio.sleep(20)
-        await world.start(process)
-        assert (-25_000 if restarts else -AGREEMENT_MS) <= await dating_error_ms(world, clerk) <= AGREEMENT_MS
-        await world.start_all()
-        await asyncio.sleep(3)
-        assert abs(await dating_error_ms(world, clerk)) <= AGREEMENT_MS
-
-    scenario()
+@in_world(groups=(1,), replicas=1, controllers=1)
+async def test_a_group_without_controllers_serves_and_dates_nothing_in_the_future(world, *, wrong_ms, restarts):
+    await set_clocks_right(world)
+    clerk = world.clerk()
+    await clerk.put("key", "value")
+    (process,) = world.of(1)
+    world.kill(*world.of(CONTROLLER))
+    if restarts:
+        world.kill(process)
+    process.skew_ms = wrong_ms
+    await asyncio.sleep(20)
+    await world.start(process)
+    assert (-25_000 if restarts else -AGREEMENT_MS) <= await dating_error_ms(world, clerk) <= AGREEMENT_MS
+    await world.start_all()
+    await asyncio.sleep(3)
+    assert abs(await dating_error_ms(world, clerk)) <= AGREEMENT_MS
 
 
 @in_world(groups=(1,), replicas=1, controllers=1)
@@ -118,24 +112,21 @@ async def test_the_first_write_after_a_shutdown_or_a_suspension_has_the_right_ti
 
 
 @pytest.mark.parametrize("ahead", [1, 2])
-def test_no_cut_divides_a_transaction_or_a_move_although_the_groups_disagree(ahead):
-    @in_world(replicas=1, controllers=1, shards=4)
-    async def scenario(world):
-        await set_clocks_right(world)
-        payer, payee = await key_in(world, 1), await key_in(world, 2)
-        clerk = world.clerk()
-        set_apart(world, ahead, 20_000)
-        for _ in range(5):
-            assert await clerk.atomic().add(payer, -1).add(payee, 1).commit()
-            await asyncio.sleep(0.3)
-        shard = (await world.config()).lookup(payer)
-        for gid in (2, 1):
-            await asyncio.sleep(30)
-            await world.move(shard.id, gid)
-            await world.settle()
-        check_every_cut(await logs_of(world, 1, 2))
-
-    scenario()
+@in_world(replicas=1, controllers=1, shards=4)
+async def test_no_cut_divides_a_transaction_or_a_move_although_the_groups_disagree(world, *, ahead):
+    await set_clocks_right(world)
+    payer, payee = await key_in(world, 1), await key_in(world, 2)
+    clerk = world.clerk()
+    set_apart(world, ahead, 20_000)
+    for _ in range(5):
+        assert await clerk.atomic().add(payer, -1).add(payee, 1).commit()
+        await asyncio.sleep(0.3)
+    shard = (await world.config()).lookup(payer)
+    for gid in (2, 1):
+        await asyncio.sleep(30)
+        await world.move(shard.id, gid)
+        await world.settle()
+    check_every_cut(await logs_of(world, 1, 2))
 
 
 @in_world(replicas=1, controllers=1)
@@ -167,23 +158,22 @@ async def test_a_time_that_is_ahead_of_every_clock_is_ignored(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", [DAY_MS, -DAY_MS])
-def test_a_recovery_on_a_machine_with_a_wrong_clock_moves_neither_the_time_nor_the_versions_too_far(wrong_ms):
-    @in_world(groups=(1,))
-    async def scenario(world):
-        await set_clocks_right(world)
-        await world.clerk().put("key", "old")
-        await asyncio.sleep(5)
-        survivor = Survivor(world, 1)
-        (process,) = [each for each in world.of(1) if each.server is None]
-        process.skew_ms = wrong_ms
-        await asyncio.sleep(100)
-        before_ms = true_ms()
-        await survivor.recover(before_ms + wrong_ms)
-        version = (await world.clerk().get_entry("key", timeout=30)).version
-        assert token_ceiling(before_ms - AGREEMENT_MS) <= version <= token_ceiling(true_ms() + AGREEMENT_MS)
-        assert abs(await dating_error_ms(world, world.clerk())) <= AGREEMENT_MS
-
-    scenario()
+@in_world(groups=(1,))
+async def test_a_recovery_on_a_machine_with_a_wrong_clock_moves_neither_the_time_nor_the_versions_too_far(
+    world, *, wrong_ms
+):
+    await set_clocks_right(world)
+    await world.clerk().put("key", "old")
+    await asyncio.sleep(5)
+    survivor = Survivor(world, 1)
+    (process,) = [each for each in world.of(1) if each.server is None]
+    process.skew_ms = wrong_ms
+    await asyncio.sleep(100)
+    before_ms = true_ms()
+    await survivor.recover(before_ms + wrong_ms)
+    version = (await world.clerk().get_entry("key", timeout=30)).version
+    assert token_ceiling(before_ms - AGREEMENT_MS) <= version <= token_ceiling(true_ms() + AGREEMENT_MS)
+    assert abs(await dating_error_ms(world, world.clerk())) <= AGREEMENT_MS
 
 
 @pytest.mark.costly

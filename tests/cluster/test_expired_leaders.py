@@ -155,19 +155,16 @@ async def test_a_requested_transfer_avoids_an_expired_replica(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("dies_silently", [False, True])
-def test_a_leader_that_stops_falls_back_on_an_expired_replica(dies_silently):
-    @with_certificates
-    async def scenario(world):
-        leader, expired, dead = await replicas_of(world)
-        await expire(world, expired)
-        if dies_silently:
-            world.network.isolate(dead.address, world.processes)
-        world.kill(dead)
-        await asyncio.sleep(4 if dies_silently else 0.01)
-        await transfer_before_stop(leader.raft, 0.5)
-        await eventually(lambda: expired.raft.is_leader, 0.2)
-
-    scenario()
+@with_certificates
+async def test_a_leader_that_stops_falls_back_on_an_expired_replica(world, *, dies_silently):
+    leader, expired, dead = await replicas_of(world)
+    await expire(world, expired)
+    if dies_silently:
+        world.network.isolate(dead.address, world.processes)
+    world.kill(dead)
+    await asyncio.sleep(4 if dies_silently else 0.01)
+    await transfer_before_stop(leader.raft, 0.5)
+    await eventually(lambda: expired.raft.is_leader, 0.2)
 
 
 @with_certificates
@@ -206,36 +203,30 @@ async def test_an_expired_replica_replaces_a_hung_leader_if_no_other_can(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("fault", [hung_read, partial(slow_syncs, 2)], ids=["a hung read", "syncs of 2 s"])
-def test_the_leadership_does_not_return_to_a_hung_replica_that_still_stores_entries(fault):
-    @with_certificates
-    async def scenario(world):
-        leader, *others = await replicas_of(world)
-        await expire(world, *others)
-        hang = asyncio.create_task(fault(world, leader))
-        leader.raft.node.spawn(write_forever(world.clerk()))
-        await eventually(lambda: any(each.raft.is_leader for each in others), 5)
-        await assert_stays(await world.leader(1))
-        hang.cancel()
-        await eventually(lambda: leader.raft.is_leader, 5)
-
-    scenario()
+@with_certificates
+async def test_the_leadership_does_not_return_to_a_hung_replica_that_still_stores_entries(world, *, fault):
+    leader, *others = await replicas_of(world)
+    await expire(world, *others)
+    hang = asyncio.create_task(fault(world, leader))
+    leader.raft.node.spawn(write_forever(world.clerk()))
+    await eventually(lambda: any(each.raft.is_leader for each in others), 5)
+    await assert_stays(await world.leader(1))
+    hang.cancel()
+    await eventually(lambda: leader.raft.is_leader, 5)
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("expired_count", [1, 2])
-def test_a_slow_leader_gives_way_only_to_a_valid_replica(expired_count):
-    @with_certificates
-    async def scenario(world):
-        leader, *others = await replicas_of(world)
-        term = leader.raft.term
-        await expire(world, *others[:expired_count])
-        leader.raft.node.spawn(slow_syncs(0.3, world, leader))
-        leader.raft.node.spawn(write_forever(world.clerk()))
-        await asyncio.sleep(10)
-        expected = (others[1], term + 1) if expired_count == 1 else (leader, term)
-        assert (await world.leader(1), leader.raft.term) == expected
-
-    scenario()
+@with_certificates
+async def test_a_slow_leader_gives_way_only_to_a_valid_replica(world, *, expired_count):
+    leader, *others = await replicas_of(world)
+    term = leader.raft.term
+    await expire(world, *others[:expired_count])
+    leader.raft.node.spawn(slow_syncs(0.3, world, leader))
+    leader.raft.node.spawn(write_forever(world.clerk()))
+    await asyncio.sleep(10)
+    expected = (others[1], term + 1) if expired_count == 1 else (leader, term)
+    assert (await world.leader(1), leader.raft.term) == expected
 
 
 @pytest.mark.costly

@@ -175,20 +175,17 @@ async def test_a_new_clerk_looks_up_all_names_at_once(world):
 
 
 @pytest.mark.parametrize("seconds", cases([inf, 0.001, SLOW_SECONDS], fast=2))
-def test_a_clerk_fails_over_to_replicas_that_it_has_never_dialled_during_an_outage(seconds):
-    @in_world(groups=(1,))
-    async def scenario(world):
-        server = name_server_of(world, f"clerk-{len(world.clerks)}:1")
-        clerk = world.clerk(timeout=4.0)
-        await clerk.put(b"k", b"v")
-        server.default, server.seconds = OUTAGE, seconds
-        for process in world.of(1):
-            world.kill(process)
-            await clerk.put(b"k", process.address.encode())
-            await world.start(process)
-            await asyncio.sleep(3.0)
-
-    scenario()
+@in_world(groups=(1,))
+async def test_a_clerk_fails_over_to_replicas_that_it_has_never_dialled_during_an_outage(world, *, seconds):
+    server = name_server_of(world, f"clerk-{len(world.clerks)}:1")
+    clerk = world.clerk(timeout=4.0)
+    await clerk.put(b"k", b"v")
+    server.default, server.seconds = OUTAGE, seconds
+    for process in world.of(1):
+        world.kill(process)
+        await clerk.put(b"k", process.address.encode())
+        await world.start(process)
+        await asyncio.sleep(3.0)
 
 
 @in_world(groups=(1,))

@@ -18,7 +18,8 @@ from tests.doubles.dialling import Scripted
 from tests.server.retained_changes import retain, synced_token
 from tests.shardctrler.sample_messages import far_group
 from tests.sim.environment.network import SimDialer
-from tests.sim.loop import run, world_time
+from tests.sim.environment.virtual_time import in_virtual_time
+from tests.sim.loop import world_time
 from tests.sim.world import START_MS, World, in_world
 
 VALUE = bytes(100_000)
@@ -151,12 +152,10 @@ async def test_a_large_shard_map_is_requested_once_and_only_a_firm_timeout_ends_
     assert world_time() - began == pytest.approx(8)
 
 
-def test_a_hedge_follows_a_silent_controller_and_the_loser_is_cancelled() -> None:
-    async def main() -> None:
-        silent = asyncio.get_running_loop().create_future()
-        reply = ok_reply(pb.ChangesReply().SerializeToString())
-        dialer = Scripted(lambda *call: silent if len(dialer.asked) == 1 else reply)
-        await ControllerClient(["a:1", "b:1"], dialer, Random(1)).changes(0, 0.0, 10.0)
-        assert world_time() == pytest.approx(0.5, abs=0.02) and silent.cancelled()
-
-    run(main())
+@in_virtual_time
+async def test_a_hedge_follows_a_silent_controller_and_the_loser_is_cancelled() -> None:
+    silent = asyncio.get_running_loop().create_future()
+    reply = ok_reply(pb.ChangesReply().SerializeToString())
+    dialer = Scripted(lambda *call: silent if len(dialer.asked) == 1 else reply)
+    await ControllerClient(["a:1", "b:1"], dialer, Random(1)).changes(0, 0.0, 10.0)
+    assert world_time() == pytest.approx(0.5, abs=0.02) and silent.cancelled()

@@ -69,22 +69,19 @@ async def leave_locked(world, keys, lock):
 
 @pytest.mark.parametrize("lock", ["shared", "deadline", "range", "exclusive"])
 @pytest.mark.parametrize("run", [run_batches, run_pipelines])
-def test_each_pair_of_writes_has_the_same_effect_as_without_a_lock(run, lock):
-    @in_world(shards=1, controllers=1, replicas=1)
-    async def scenario(world):
-        await spread(world)
-        await world.wait_for_levels()
-        clerk, outcomes = world.clerk(), []
-        for prefix, is_locked in (("a", True), ("b", False)):
-            keys = [f"0/{prefix}{at:02}" for at in range(len(BATCH_WRITES) ** 2)]
-            await asyncio.gather(*(clerk.put(key, "1", ttl=3000) for key in keys))
-            if is_locked:
-                await leave_locked(world, keys, lock)
-                assert world.of(1)[0].server.machine.participants.lock_table(1)
-            replies = await run(world, prefix)
-            entries = [await clerk.get_entry(key) for key in keys]
-            states = [entry and (entry.value, entry.ttl and round(entry.ttl, -3)) for entry in entries]
-            outcomes.append((replies, states))
-        assert outcomes[0] == outcomes[1]
-
-    scenario()
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_each_pair_of_writes_has_the_same_effect_as_without_a_lock(world, *, run, lock):
+    await spread(world)
+    await world.wait_for_levels()
+    clerk, outcomes = world.clerk(), []
+    for prefix, is_locked in (("a", True), ("b", False)):
+        keys = [f"0/{prefix}{at:02}" for at in range(len(BATCH_WRITES) ** 2)]
+        await asyncio.gather(*(clerk.put(key, "1", ttl=3000) for key in keys))
+        if is_locked:
+            await leave_locked(world, keys, lock)
+            assert world.of(1)[0].server.machine.participants.lock_table(1)
+        replies = await run(world, prefix)
+        entries = [await clerk.get_entry(key) for key in keys]
+        states = [entry and (entry.value, entry.ttl and round(entry.ttl, -3)) for entry in entries]
+        outcomes.append((replies, states))
+    assert outcomes[0] == outcomes[1]

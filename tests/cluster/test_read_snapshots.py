@@ -2,7 +2,6 @@
 permissions.
 """
 
-import asyncio
 import json
 import os
 import threading
@@ -18,6 +17,7 @@ from shardkv import Login, PermissionDenied, ShardClerk, SnapshotExpired
 from shardkv.client.txn.buffer import ReadValidation
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.rocks import RocksEngine
+from tests.helpers.runners import on_a_real_loop
 
 ACCOUNTS = [b"account/%04d" % number for number in range(3000)]
 
@@ -149,17 +149,15 @@ def test_a_user_needs_only_the_right_to_read_and_needs_it_for_each_read(cluster)
         cluster.run("admin", "access", "disable")
 
 
-def test_rocksdb_reports_the_space_that_a_view_holds(tmp_path):
-    async def scenario():
-        engine, views = RocksEngine(tmp_path), []
-        for index in (1, 2):
-            engine.write([], {b"d%d" % n: os.urandom(1000) for n in range(1000)}, SnapshotMeta(index, 1))
-            await engine.flush()
-            views = views or [engine.view()]
-        engine._compact([(b"d", b"e")])
-        assert engine.pinned_bytes() > 900_000
-        views[0].close()
-        assert engine.pinned_bytes() < 100_000
-        engine.close()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_rocksdb_reports_the_space_that_a_view_holds(tmp_path):
+    engine, views = RocksEngine(tmp_path), []
+    for index in (1, 2):
+        engine.write([], {b"d%d" % n: os.urandom(1000) for n in range(1000)}, SnapshotMeta(index, 1))
+        await engine.flush()
+        views = views or [engine.view()]
+    engine._compact([(b"d", b"e")])
+    assert engine.pinned_bytes() > 900_000
+    views[0].close()
+    assert engine.pinned_bytes() < 100_000
+    engine.close()

@@ -19,9 +19,10 @@ from shardkv_ops.process.directory import controller_addresses
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases
 from tests.sim.environment.network import SimDialer
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.faults import stalled_follower
 from tests.sim.faults.replacement import change_users, replace, replace_everyone
-from tests.sim.loop import run, world_time
+from tests.sim.loop import world_time
 from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
@@ -174,17 +175,15 @@ def test_configured_names_stay_while_the_controllers_have_not_moved() -> None:
     assert list(addresses) == ["public-name:1", "private-name:1"]
 
 
-def test_an_outdated_controller_does_not_replace_the_list() -> None:
+@in_virtual_time
+async def test_an_outdated_controller_does_not_replace_the_list() -> None:
     async def call(*_: object) -> bytes:
         reply = pb.ChangesReply(num=1, controllers=["old:1"], voters=["old:1"], may_be_outdated=True)
         return ok_reply(reply.SerializeToString())
 
-    async def main() -> None:
-        client = ControllerClient(["new:1"], dialer_double(call), Random(1))
-        await client.changes(0, 0.0, 1.0)
-        assert client.address_list.with_fallbacks() == ("new:1", "old:1") and client.addresses == ("new:1",)
-
-    run(main())
+    client = ControllerClient(["new:1"], dialer_double(call), Random(1))
+    await client.changes(0, 0.0, 1.0)
+    assert client.address_list.with_fallbacks() == ("new:1", "old:1") and client.addresses == ("new:1",)
 
 
 @in_world(groups=(1,), controllers=1, replicas=1)
@@ -210,12 +209,9 @@ def test_a_follower_that_lags_but_advances_is_not_stalled() -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("fault", cases(stalled_follower.FAULTS, fast=2))
-def test_clients_leave_a_stalled_follower(fault: str) -> None:
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        await stalled_follower.stall_a_follower(world, Random(1), fault)
-
-    scenario()
+@in_world(groups=(1,), controllers=1)
+async def test_clients_leave_a_stalled_follower(world: World, *, fault: str) -> None:
+    await stalled_follower.stall_a_follower(world, Random(1), fault)
 
 
 @in_world(groups=(1,), controllers=1)

@@ -20,6 +20,7 @@ from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.security.auth import AllowAll
 from tests.helpers.cases import cases
+from tests.helpers.runners import run_with
 from tests.sim.faults import slow_parts as parts
 from tests.sim.scenarios.slow_group import FAULTS, saturated_cpu, simulate
 from tests.sim.slow_sweep import TRANSFERS, prepare_transfer, run_pair, run_transfer, simulate_transfer
@@ -31,59 +32,51 @@ pytestmark = pytest.mark.costly
 
 
 @pytest.mark.parametrize("name", cases([name for name, (_, reason) in FAULTS.items() if reason], fast=4))
-def test_a_slow_leader_gives_way_and_says_why(name, caplog):
-    async def scenario(group):
-        group.load()
-        group.inject(name, group.first)
-        await group.check_recovery()
-        reason = FAULTS[name][1]
-        assert (group.elections, group.handovers) == (1, {reason: 1})
-        gave_way = pace_status(group.first.raft).gave_way
-        assert gave_way.reason == reason and gave_way.wait_seconds > 0.09 and 5 < gave_way.age_seconds < 20
-        assert caplog.text.count(f"replica {group.first.replica} gives up the leadership") == 1
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_slow_leader_gives_way_and_says_why(group, *, name, caplog):
+    group.load()
+    group.inject(name, group.first)
+    await group.check_recovery()
+    reason = FAULTS[name][1]
+    assert (group.elections, group.handovers) == (1, {reason: 1})
+    gave_way = pace_status(group.first.raft).gave_way
+    assert gave_way.reason == reason and gave_way.wait_seconds > 0.09 and 5 < gave_way.age_seconds < 20
+    assert caplog.text.count(f"replica {group.first.replica} gives up the leadership") == 1
 
 
 @pytest.mark.parametrize("name", cases(FAULTS, fast=1))
-def test_a_slow_follower_costs_nothing(name):
-    async def scenario(group):
-        group.load()
-        await asyncio.sleep(1)  # A new clerk may try any replica first.
-        group.inject(name, group.followers[0])
-        assert await group.longest_call(20) < 0.05
-        assert group.elections == 0
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_slow_follower_costs_nothing(group, *, name):
+    group.load()
+    await asyncio.sleep(1)  # A new clerk may try any replica first.
+    group.inject(name, group.followers[0])
+    assert await group.longest_call(20) < 0.05
+    assert group.elections == 0
 
 
 @pytest.mark.parametrize("name", cases([name for name in FAULTS if "hung" not in name], fast=2))
-def test_a_group_of_slow_replicas_keeps_serving(name):
-    async def scenario(group):
-        group.load()
-        group.inject(name, *group.replicas)
-        assert await group.longest_call(40) < 30
-        # Two leaders may try a successor. At 0.03 Mbit/s, no successor has all entries, and one of them loses.
-        max_elections = 0 if "syncs" in name else 3 if "0.03 Mbit/s" in name else 2
-        # At 0.1 and 0.3 Mbit/s, the successor races with the other follower for the leader's last entries. If
-        # it loses, an election without a handover follows, and its winner lets the successor try again.
-        has_race = "0.1 Mbit/s" in name or "0.3 Mbit/s" in name
-        has_lost_race = has_race and group.elections == sum(group.handovers.values()) + 1
-        assert group.elections <= max_elections + (2 if has_lost_race else 0)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_group_of_slow_replicas_keeps_serving(group, *, name):
+    group.load()
+    group.inject(name, *group.replicas)
+    assert await group.longest_call(40) < 30
+    # Two leaders may try a successor. At 0.03 Mbit/s, no successor has all entries, and one of them loses.
+    max_elections = 0 if "syncs" in name else 3 if "0.03 Mbit/s" in name else 2
+    # At 0.1 and 0.3 Mbit/s, the successor races with the other follower for the leader's last entries. If
+    # it loses, an election without a handover follows, and its winner lets the successor try again.
+    has_race = "0.1 Mbit/s" in name or "0.3 Mbit/s" in name
+    has_lost_race = has_race and group.elections == sum(group.handovers.values()) + 1
+    assert group.elections <= max_elections + (2 if has_lost_race else 0)
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("name", ["syncs of 0.8 s", "pauses of 0.2 s", "an uplink with 0.2 s more"])
-def test_elections_become_rare_if_all_replicas_stay_slow(name):
-    async def scenario(group):
-        group.load(pause_seconds=2.0)
-        group.inject(name, *group.replicas)
-        assert await group.longest_call(600) < 10
-        assert group.elections <= 6
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_elections_become_rare_if_all_replicas_stay_slow(group, *, name):
+    group.load(pause_seconds=2.0)
+    group.inject(name, *group.replicas)
+    assert await group.longest_call(600) < 10
+    assert group.elections <= 6
 
 
 def test_leaders_stop_taking_turns_if_all_links_are_narrow_and_all_syncs_are_slow():
@@ -99,56 +92,48 @@ def test_leaders_stop_taking_turns_if_all_links_are_narrow_and_all_syncs_are_slo
 
 @pytest.mark.costly
 @pytest.mark.parametrize("work", ["move", "transaction"])
-def test_much_data_over_links_that_are_all_narrow_costs_one_election(work):
-    async def scenario(group):
-        world, clerk = group.world, group.world.clerk(300.0)
-        if work == "move":
-            await world.join(2)
-            await world.move(1, 2)
-            await world.settle()
-            await asyncio.gather(*(clerk.put(f"key{n}", world.rng.randbytes(100_000)) for n in range(60)))
-        for process in group.replicas:
-            group.spawn(parts.narrow_uplink(1, world, process))
-        if work == "move":
-            await world.move(1, 1)
-            await asyncio.sleep(90)
-            await world.settle()
-        else:
-            async with clerk.transaction() as tx:
-                for number in range(6):
-                    tx.put(f"key{number}", bytes(600_000))
-        assert group.elections <= 1 and await clerk.get("key5")
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_much_data_over_links_that_are_all_narrow_costs_one_election(group, *, work):
+    world, clerk = group.world, group.world.clerk(300.0)
+    if work == "move":
+        await world.join(2)
+        await world.move(1, 2)
+        await world.settle()
+        await asyncio.gather(*(clerk.put(f"key{n}", world.rng.randbytes(100_000)) for n in range(60)))
+    for process in group.replicas:
+        group.spawn(parts.narrow_uplink(1, world, process))
+    if work == "move":
+        await world.move(1, 1)
+        await asyncio.sleep(90)
+        await world.settle()
+    else:
+        async with clerk.transaction() as tx:
+            for number in range(6):
+                tx.put(f"key{number}", bytes(600_000))
+    assert group.elections <= 1 and await clerk.get("key5")
 
 
 @pytest.mark.parametrize("seconds", [1, 3])
-def test_slow_disks_elect_a_leader_at_the_first_attempt(seconds):
-    async def scenario(group):
-        for process in group.replicas:
-            group.spawn(parts.slow_syncs(seconds, group.world, process))
-        await asyncio.wait_for(group.clerk.put("before", "x"), 3 * seconds)
-        await group.world.crash(group.first)
-        await group.clerk.put("during", "x")
-        await asyncio.wait_for(group.clerk.put("after", "x"), 3 * seconds)
-        assert group.elections == 1
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_slow_disks_elect_a_leader_at_the_first_attempt(group, *, seconds):
+    for process in group.replicas:
+        group.spawn(parts.slow_syncs(seconds, group.world, process))
+    await asyncio.wait_for(group.clerk.put("before", "x"), 3 * seconds)
+    await group.world.crash(group.first)
+    await group.clerk.put("during", "x")
+    await asyncio.wait_for(group.clerk.put("after", "x"), 3 * seconds)
+    assert group.elections == 1
 
 
-def test_slow_syncs_do_not_flood_the_log_and_a_later_hang_is_still_logged(caplog):
-    async def scenario(group):
-        slow = group.followers[0]
-        stall, end = (
-            f"replica {slow.replica}: the disk {text}" for text in ("has not replied", "replies again")
-        )
-        group.repeat(lambda key: group.clerk.put(key, "x"), 1.0)
-        await parts.for_seconds(20, partial(parts.slow_syncs, 1.0), group.world, slow)
-        assert caplog.text.count(stall) == caplog.text.count(end) == 3
-        await parts.for_seconds(45, parts.hung_syncs, group.world, slow)
-        assert (caplog.text.count(stall), caplog.text.count(end)) == (4, 3)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_slow_syncs_do_not_flood_the_log_and_a_later_hang_is_still_logged(group, *, caplog):
+    slow = group.followers[0]
+    stall, end = (f"replica {slow.replica}: the disk {text}" for text in ("has not replied", "replies again"))
+    group.repeat(lambda key: group.clerk.put(key, "x"), 1.0)
+    await parts.for_seconds(20, partial(parts.slow_syncs, 1.0), group.world, slow)
+    assert caplog.text.count(stall) == caplog.text.count(end) == 3
+    await parts.for_seconds(45, parts.hung_syncs, group.world, slow)
+    assert (caplog.text.count(stall), caplog.text.count(end)) == (4, 3)
 
 
 @pytest.mark.parametrize(
@@ -180,22 +165,22 @@ def test_a_healthy_group_keeps_its_leader(fault, one_way_seconds):
         fast=1,
     ),
 )
-def test_a_successor_that_becomes_slow_gives_way_while_the_first_handover_is_remembered(first, second, heals):
-    async def scenario(group):
-        group.load()
-        fault = group.inject(first, group.first)
-        await group.check_recovery()
-        if heals:
-            await group.heal(fault)
-        successor = await group.world.leader(1)
-        group.inject(second, successor)
-        await group.check_recovery()
-        assert pace_status(group.first.raft).gave_way is not None
-        assert await group.world.leader(1) not in (group.first, successor)
-        await asyncio.sleep(20)
-        assert group.elections == 2
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_successor_that_becomes_slow_gives_way_while_the_first_handover_is_remembered(
+    group, *, first, second, heals
+):
+    group.load()
+    fault = group.inject(first, group.first)
+    await group.check_recovery()
+    if heals:
+        await group.heal(fault)
+    successor = await group.world.leader(1)
+    group.inject(second, successor)
+    await group.check_recovery()
+    assert pace_status(group.first.raft).gave_way is not None
+    assert await group.world.leader(1) not in (group.first, successor)
+    await asyncio.sleep(20)
+    assert group.elections == 2
 
 
 # ---- Pairs of faults
@@ -226,65 +211,59 @@ def test_a_slow_leader_gives_way_although_all_others_have_given_way_before(secon
 
 
 @pytest.mark.parametrize("name", ["hung syncs", "a hung read"])
-def test_a_single_write_resumes_within_3_s_if_only_the_leader_still_hangs_after_a_shared_stall(name):
-    async def scenario(group):
-        stall = group.inject("hung syncs", *group.followers)
-        group.inject(name, group.first)
-        write = group.spawn(group.clerk.put("key", "x"))
-        await asyncio.sleep(20)
-        assert not write.done()
-        await group.heal(stall)
-        await asyncio.wait_for(write, 3)
-        assert group.elections == 1
-
-    simulate(scenario)
-
-
-def test_a_write_resumes_within_3_s_if_a_partition_has_outlasted_a_shared_stall():
-    async def scenario(group):
-        world = group.world
-        stall = group.inject("hung syncs", *group.followers)
-        group.inject("hung syncs", group.first)
-        write = group.spawn(group.clerk.put("key", "x"))
-        await asyncio.sleep(20)
-        world.network.isolate(group.followers[0].address, world.processes)
-        await asyncio.sleep(3)
-        await group.heal(stall)
-        await asyncio.sleep(5)
-        assert not write.done()
-        world.network.heal()
-        await asyncio.wait_for(write, 3)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_single_write_resumes_within_3_s_if_only_the_leader_still_hangs_after_a_shared_stall(
+    group, *, name
+):
+    stall = group.inject("hung syncs", *group.followers)
+    group.inject(name, group.first)
+    write = group.spawn(group.clerk.put("key", "x"))
+    await asyncio.sleep(20)
+    assert not write.done()
+    await group.heal(stall)
+    await asyncio.wait_for(write, 3)
+    assert group.elections == 1
 
 
-def test_a_follower_with_a_hung_read_does_not_use_up_the_probes_of_the_others():
-    async def scenario(group):
-        group.inject("a hung read", group.followers[0])
-        await group.clerk.put("before", "x")
-        await asyncio.sleep(15)
-        stall = group.inject("hung syncs", *group.followers[1:])
-        group.inject("hung syncs", group.first)
-        write = group.spawn(group.clerk.put("key", "x"))
-        await asyncio.sleep(20)
-        assert not write.done()
-        await group.heal(stall)
-        await asyncio.wait_for(write, 3)
+@run_with(simulate)
+async def test_a_write_resumes_within_3_s_if_a_partition_has_outlasted_a_shared_stall(group):
+    world = group.world
+    stall = group.inject("hung syncs", *group.followers)
+    group.inject("hung syncs", group.first)
+    write = group.spawn(group.clerk.put("key", "x"))
+    await asyncio.sleep(20)
+    world.network.isolate(group.followers[0].address, world.processes)
+    await asyncio.sleep(3)
+    await group.heal(stall)
+    await asyncio.sleep(5)
+    assert not write.done()
+    world.network.heal()
+    await asyncio.wait_for(write, 3)
 
-    simulate(scenario, replicas=5)
+
+@run_with(simulate, replicas=5)
+async def test_a_follower_with_a_hung_read_does_not_use_up_the_probes_of_the_others(group):
+    group.inject("a hung read", group.followers[0])
+    await group.clerk.put("before", "x")
+    await asyncio.sleep(15)
+    stall = group.inject("hung syncs", *group.followers[1:])
+    group.inject("hung syncs", group.first)
+    write = group.spawn(group.clerk.put("key", "x"))
+    await asyncio.sleep(20)
+    assert not write.done()
+    await group.heal(stall)
+    await asyncio.wait_for(write, 3)
 
 
-def test_probes_do_not_keep_equally_slow_disks_busy():
-    async def scenario(group):
-        group.inject("syncs of 3 s", *group.replicas)
-        log = group.first.raft.core.log
-        before = log.last_index
-        for _ in range(5):
-            await group.clerk.put("key", "x")
-        await asyncio.sleep(10)
-        assert log.last_index == before + 5 and group.elections == 0
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_probes_do_not_keep_equally_slow_disks_busy(group):
+    group.inject("syncs of 3 s", *group.replicas)
+    log = group.first.raft.core.log
+    before = log.last_index
+    for _ in range(5):
+        await group.clerk.put("key", "x")
+    await asyncio.sleep(10)
+    assert log.last_index == before + 5 and group.elections == 0
 
 
 # ---- Bulk transfers over uplinks that all connections of a machine share
@@ -320,217 +299,187 @@ def test_a_slow_disk_is_noticed_during_a_bulk_transfer(name, fault):
 
 @pytest.mark.parametrize("only_if_hung", [False, True])
 @pytest.mark.parametrize("name", ["hung syncs", "a hung read"])
-def test_a_hung_disk_costs_1500_ms_and_its_replica_stops_serving(name, only_if_hung):
-    async def scenario(group):
-        replica, notices = group.first.raft, []
-        replica.node.pace.options = PaceOptions(only_if_hung=only_if_hung)
-        replica.on_ready.append(lambda: notices.append(replica.is_stalled))
-        group.load()
-        group.inject(name, group.first)
-        assert 1 < await group.longest_call(4) < 1.5
-        assert notices[-1], "its services have learned that it is stalled"
-        await group.clerk.put("key", "new")
-        await asyncio.sleep(0.5)
-        for _ in range(8):
-            assert await group.world.clerk().get("key", consistency="stale") == b"new"
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_hung_disk_costs_1500_ms_and_its_replica_stops_serving(group, *, name, only_if_hung):
+    replica, notices = group.first.raft, []
+    replica.node.pace.options = PaceOptions(only_if_hung=only_if_hung)
+    replica.on_ready.append(lambda: notices.append(replica.is_stalled))
+    group.load()
+    group.inject(name, group.first)
+    assert 1 < await group.longest_call(4) < 1.5
+    assert notices[-1], "its services have learned that it is stalled"
+    await group.clerk.put("key", "new")
+    await asyncio.sleep(0.5)
+    for _ in range(8):
+        assert await group.world.clerk().get("key", consistency="stale") == b"new"
 
 
-def test_a_leader_with_a_hung_read_gives_way_although_a_follower_is_dead():
-    async def scenario(group):
-        await group.world.crash(group.followers[0])
-        group.load()
-        group.inject("a hung read", group.first)
-        assert await group.longest_call(5) < 2
-        assert group.followers[1].raft.is_leader
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_leader_with_a_hung_read_gives_way_although_a_follower_is_dead(group):
+    await group.world.crash(group.followers[0])
+    group.load()
+    group.inject("a hung read", group.first)
+    assert await group.longest_call(5) < 2
+    assert group.followers[1].raft.is_leader
 
 
 # ---- Other kinds of group
 
 
-def test_five_replicas_choose_a_fast_successor():
-    async def scenario(group):
-        group.load()
-        group.inject("syncs of 0.5 s", group.first, group.followers[0])
-        await group.check_recovery()
-        assert group.elections == 1
-
-    simulate(scenario, replicas=5)
+@run_with(simulate, replicas=5)
+async def test_five_replicas_choose_a_fast_successor(group):
+    group.load()
+    group.inject("syncs of 0.5 s", group.first, group.followers[0])
+    await group.check_recovery()
+    assert group.elections == 1
 
 
-def test_a_slow_leader_of_the_controllers_gives_way():
-    async def scenario(group):
-        group.repeat(lambda key: group.world.set_auto("off"), 0.5)
-        group.inject("syncs of 0.5 s", group.first)
-        await group.check_recovery()
-        assert group.handovers == {"sync": 1}
-
-    simulate(scenario, gid=0, controllers=3)
+@run_with(simulate, gid=0, controllers=3)
+async def test_a_slow_leader_of_the_controllers_gives_way(group):
+    group.repeat(lambda key: group.world.set_auto("off"), 0.5)
+    group.inject("syncs of 0.5 s", group.first)
+    await group.check_recovery()
+    assert group.handovers == {"sync": 1}
 
 
-def test_a_slow_leader_gives_way_between_distant_sites():
-    async def scenario(group):
-        group.load()
-        group.inject("syncs of 0.5 s", group.first)
-        await group.check_recovery(normal_seconds=0.3)
-        assert group.elections == 1
-
-    simulate(scenario, one_way_seconds=0.04)
+@run_with(simulate, one_way_seconds=0.04)
+async def test_a_slow_leader_gives_way_between_distant_sites(group):
+    group.load()
+    group.inject("syncs of 0.5 s", group.first)
+    await group.check_recovery(normal_seconds=0.3)
+    assert group.elections == 1
 
 
 @pytest.mark.parametrize("consistency", ["leader", "any"])
-def test_reads_avoid_a_near_follower_with_slow_syncs_unless_only_it_is_reachable(consistency):
-    async def scenario(group):
-        world, slow = group.world, group.followers[0]
-        readers = {world.host_of(clerk).name: clerk for clerk in (world.clerk(60.0) for _ in range(3))}
-        name = min(readers, key=lambda name: world.network.distance(name, slow.address))
-        get = partial(readers[name].get, consistency=consistency)
-        group.repeat(lambda key: group.clerk.put(key, "x"))
-        group.repeat(get)
-        await asyncio.sleep(3)
-        group.inject("syncs of 0.5 s", slow)
-        await asyncio.sleep(4)
-        assert await group.longest_call(12) < 0.3
-        world.network.isolate(name, [group.first.address, group.followers[1].address])
-        await asyncio.sleep(5)
-        assert await get("cold0") == b"x" and group.elections == 0
-
-    simulate(scenario, one_way_seconds=0.04)
+@run_with(simulate, one_way_seconds=0.04)
+async def test_reads_avoid_a_near_follower_with_slow_syncs_unless_only_it_is_reachable(group, *, consistency):
+    world, slow = group.world, group.followers[0]
+    readers = {world.host_of(clerk).name: clerk for clerk in (world.clerk(60.0) for _ in range(3))}
+    name = min(readers, key=lambda name: world.network.distance(name, slow.address))
+    get = partial(readers[name].get, consistency=consistency)
+    group.repeat(lambda key: group.clerk.put(key, "x"))
+    group.repeat(get)
+    await asyncio.sleep(3)
+    group.inject("syncs of 0.5 s", slow)
+    await asyncio.sleep(4)
+    assert await group.longest_call(12) < 0.3
+    world.network.isolate(name, [group.first.address, group.followers[1].address])
+    await asyncio.sleep(5)
+    assert await get("cold0") == b"x" and group.elections == 0
 
 
-def test_a_follower_that_is_as_slow_as_the_others_redirects_no_read_once_it_has_all_entries():
-    async def scenario(group):
-        group.inject("syncs of 0.5 s", *group.replicas)
-        for _ in range(3):
-            await group.clerk.put("key", "x")
-        await asyncio.sleep(0.5)
-        follower = group.followers[0].raft
-        assert follower.node.pace.has_slow_syncs and not follower.is_slow_follower
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_follower_that_is_as_slow_as_the_others_redirects_no_read_once_it_has_all_entries(group):
+    group.inject("syncs of 0.5 s", *group.replicas)
+    for _ in range(3):
+        await group.clerk.put("key", "x")
+    await asyncio.sleep(0.5)
+    follower = group.followers[0].raft
+    assert follower.node.pace.has_slow_syncs and not follower.is_slow_follower
 
 
-def test_a_slow_follower_serves_the_reads_of_a_grpc_caller_that_it_cannot_forward():
-    async def scenario(group):
-        slow = group.followers[0]
-        group.repeat(lambda key: group.clerk.put(key, "x"), 0.02)
-        group.inject("syncs of 0.5 s", slow)
-        await asyncio.sleep(3)
-        section = frames.pack_section(1, bytes(16), 0, bytes([frames.GET]), [], [b"cold0"], [b""])
-        read = frames.pack_frame(frames.READ, 1, 1, [section], 0, frames.BASE_VERSION, 5000)
-        assert (await slow.server.handle("kv.any", read))[0] == Code.NOT_LEADER
-        local = LocalDialer("user", None, lambda: [slow.address], slow.server.handle, AllowAll())
-        assert (await local.call(slow.address, "kv.read", read, 5.0))[0] == Code.OK
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_slow_follower_serves_the_reads_of_a_grpc_caller_that_it_cannot_forward(group):
+    slow = group.followers[0]
+    group.repeat(lambda key: group.clerk.put(key, "x"), 0.02)
+    group.inject("syncs of 0.5 s", slow)
+    await asyncio.sleep(3)
+    section = frames.pack_section(1, bytes(16), 0, bytes([frames.GET]), [], [b"cold0"], [b""])
+    read = frames.pack_frame(frames.READ, 1, 1, [section], 0, frames.BASE_VERSION, 5000)
+    assert (await slow.server.handle("kv.any", read))[0] == Code.NOT_LEADER
+    local = LocalDialer("user", None, lambda: [slow.address], slow.server.handle, AllowAll())
+    assert (await local.call(slow.address, "kv.read", read, 5.0))[0] == Code.OK
 
 
-def test_a_slow_link_of_the_nearer_follower_causes_no_election():
-    async def scenario(group):
-        far, near = group.followers
-        for process in group.first, near:
-            group.world.network.slow[process.address, far.address] = 0.05
-            group.world.network.slow[far.address, process.address] = 0.05
-        rtt = group.first.raft.core.role.progress[far.replica].health.rtt
-        rtt.min_seconds = 0.1  # It has always been that far.
-        group.load()
-        await asyncio.sleep(6)
-        group.spawn(parts.delayed_uplink(0.3, group.world, near))
-        assert 0.1 < await group.longest_call(20) < 0.5
-        assert group.elections == 0
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_slow_link_of_the_nearer_follower_causes_no_election(group):
+    far, near = group.followers
+    for process in group.first, near:
+        group.world.network.slow[process.address, far.address] = 0.05
+        group.world.network.slow[far.address, process.address] = 0.05
+    rtt = group.first.raft.core.role.progress[far.replica].health.rtt
+    rtt.min_seconds = 0.1  # It has always been that far.
+    group.load()
+    await asyncio.sleep(6)
+    group.spawn(parts.delayed_uplink(0.3, group.world, near))
+    assert 0.1 < await group.longest_call(20) < 0.5
+    assert group.elections == 0
 
 
-def test_a_bad_uplink_is_noticed_without_any_writes():
-    async def scenario(group):
-        group.repeat(group.clerk.get)
-        group.inject("an uplink with 0.2 s more", group.first)
-        await group.check_recovery()
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_bad_uplink_is_noticed_without_any_writes(group):
+    group.repeat(group.clerk.get)
+    group.inject("an uplink with 0.2 s more", group.first)
+    await group.check_recovery()
 
 
-def test_a_lease_outlasts_slow_syncs_of_the_followers():
-    async def scenario(group):
-        group.repeat(lambda key: group.clerk.put(key, "x"))
-        group.inject("syncs of 0.1 s", *group.replicas)
-        await asyncio.sleep(2)
-        role = group.first.raft.core.role
-        assert all(peer.health.delay > transport.MIN_DELAY_SECONDS for peer in role.progress.values())
-        rounds = role.reads.round_seq
-        assert await group.clerk.get("cold0") == b"x"
-        assert role.reads.round_seq == rounds
-
-    simulate(scenario, core=Options(lease_seconds=0.5))
+@run_with(simulate, core=Options(lease_seconds=0.5))
+async def test_a_lease_outlasts_slow_syncs_of_the_followers(group):
+    group.repeat(lambda key: group.clerk.put(key, "x"))
+    group.inject("syncs of 0.1 s", *group.replicas)
+    await asyncio.sleep(2)
+    role = group.first.raft.core.role
+    assert all(peer.health.delay > transport.MIN_DELAY_SECONDS for peer in role.progress.values())
+    rounds = role.reads.round_seq
+    assert await group.clerk.get("cold0") == b"x"
+    assert role.reads.round_seq == rounds
 
 
 # ---- Transfers of the leadership
 
 
-def test_a_preferred_replica_leads_again_only_once_it_is_fast():
-    async def scenario(group):
-        group.first.raft.node.pace.options = PaceOptions(memory_seconds=(10.0,))
-        for process in group.replicas:
-            preference = keep_preferred_leader(process.raft, group.first.replica)
-            process.host.context.run(process.raft.node.spawn, preference)
-        group.load(pause_seconds=3.0)
-        [fault] = group.inject("syncs of 0.5 s", group.first)
-        await asyncio.sleep(60)
-        assert group.elections == 1 and pace_status(group.first.raft).gave_way is None
-        fault.cancel()
-        await asyncio.sleep(30)
-        assert group.first.raft.is_leader
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_preferred_replica_leads_again_only_once_it_is_fast(group):
+    group.first.raft.node.pace.options = PaceOptions(memory_seconds=(10.0,))
+    for process in group.replicas:
+        preference = keep_preferred_leader(process.raft, group.first.replica)
+        process.host.context.run(process.raft.node.spawn, preference)
+    group.load(pause_seconds=3.0)
+    [fault] = group.inject("syncs of 0.5 s", group.first)
+    await asyncio.sleep(60)
+    assert group.elections == 1 and pace_status(group.first.raft).gave_way is None
+    fault.cancel()
+    await asyncio.sleep(30)
+    assert group.first.raft.is_leader
 
 
 @pytest.mark.parametrize("are_all_slow", [False, True])
-def test_an_operator_can_transfer_the_leadership_to_a_slow_replica(are_all_slow):
-    async def scenario(group):
-        target = group.followers[0]
-        group.load()
-        group.inject("syncs of 0.8 s", *(group.replicas if are_all_slow else [target]))
-        await asyncio.sleep(5)
-        group.spawn(group.world.clerk().put("just before", "x"))
-        await asyncio.sleep(0.05)
-        transfer_leadership(group.first.raft, target.replica)
-        async with asyncio.timeout(5):
-            while not target.raft.is_leader:
-                await asyncio.sleep(0.05)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_an_operator_can_transfer_the_leadership_to_a_slow_replica(group, *, are_all_slow):
+    target = group.followers[0]
+    group.load()
+    group.inject("syncs of 0.8 s", *(group.replicas if are_all_slow else [target]))
+    await asyncio.sleep(5)
+    group.spawn(group.world.clerk().put("just before", "x"))
+    await asyncio.sleep(0.05)
+    transfer_leadership(group.first.raft, target.replica)
+    async with asyncio.timeout(5):
+        while not target.raft.is_leader:
+            await asyncio.sleep(0.05)
 
 
 @pytest.mark.parametrize("seconds", cases([2, 3], fast=1))
-def test_no_write_overtakes_a_transferee_while_it_syncs_its_vote(seconds):
-    async def scenario(group):
-        target = group.followers[0]
-        group.spawn(parts.slow_syncs(seconds, group.world, target))
-        group.repeat(lambda key: group.clerk.put(key, "x"))
-        await asyncio.sleep(2.2 * seconds)  # A sync has just begun, and further entries wait behind it.
-        await group.clerk.put("just before", "x")
-        transfer_leadership(group.first.raft, target.replica)
-        async with asyncio.timeout(4 * seconds):
-            while not target.raft.is_leader:
-                await asyncio.sleep(0.05)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_no_write_overtakes_a_transferee_while_it_syncs_its_vote(group, *, seconds):
+    target = group.followers[0]
+    group.spawn(parts.slow_syncs(seconds, group.world, target))
+    group.repeat(lambda key: group.clerk.put(key, "x"))
+    await asyncio.sleep(2.2 * seconds)  # A sync has just begun, and further entries wait behind it.
+    await group.clerk.put("just before", "x")
+    transfer_leadership(group.first.raft, target.replica)
+    async with asyncio.timeout(4 * seconds):
+        while not target.raft.is_leader:
+            await asyncio.sleep(0.05)
 
 
 @pytest.mark.parametrize("slow", [0, 1])
-def test_a_slow_follower_is_reported_to_the_planner_and_is_not_chosen_for_a_transfer(slow):
-    async def scenario(group):
-        group.inject("syncs of 0.5 s", group.followers[slow])
-        await group.clerk.put("key", "x")
-        await asyncio.sleep(3)
-        report = await report_members(group.first.raft, 1, 0)
-        assert [each.replica for each in report.members if each.is_slow] == [group.followers[slow].replica]
-        transfer_leadership(group.first.raft, 0)
-        await asyncio.sleep(1)
-        assert group.followers[1 - slow].raft.is_leader
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_slow_follower_is_reported_to_the_planner_and_is_not_chosen_for_a_transfer(group, *, slow):
+    group.inject("syncs of 0.5 s", group.followers[slow])
+    await group.clerk.put("key", "x")
+    await asyncio.sleep(3)
+    report = await report_members(group.first.raft, 1, 0)
+    assert [each.replica for each in report.members if each.is_slow] == [group.followers[slow].replica]
+    transfer_leadership(group.first.raft, 0)
+    await asyncio.sleep(1)
+    assert group.followers[1 - slow].raft.is_leader

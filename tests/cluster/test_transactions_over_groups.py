@@ -58,31 +58,27 @@ async def test_a_transaction_does_all_of_its_writes_or_none(world: World) -> Non
 
 
 @pytest.mark.parametrize("is_left", cases([False, True], fast=1))
-def test_a_transaction_may_have_keys_in_very_many_shards(is_left: bool) -> None:
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=200)
+async def test_a_transaction_may_have_keys_in_very_many_shards(world: World, *, is_left: bool) -> None:
     """It commits everywhere even if its clerk dies at once, and its shards migrate meanwhile."""
-
-    @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=200)
-    async def scenario(world: World) -> None:
-        clerk, other = world.clerk(), world.clerk()
-        keys = [shard.start + b"\0" for shard in (await world.config()).shards()][:150]
-        steps = clerk.atomic()
-        for key in keys:
-            steps.expect_absent(key).put(key, b"1", ttl=1000)
-        assert await steps.commit()
-        if is_left:
-            await world.kill_clerk(clerk)
-            config = await world.config()
-            for key in [key for key in keys if config.lookup(key).gid == 1][:3]:
-                await world.move(config.lookup(key).id, 2)
-        assert await other.multi_get(keys) == dict.fromkeys(keys, b"1")
-        assert not await other.atomic().expect(keys[-1], b"2").put(keys[0], b"2").commit()
-        steps = other.atomic()
-        for key in keys:
-            steps.add(key, 1)
-        assert await steps.execute() == [2] * 150
-        await world.decide_all(30)
-
-    scenario()
+    clerk, other = world.clerk(), world.clerk()
+    keys = [shard.start + b"\0" for shard in (await world.config()).shards()][:150]
+    steps = clerk.atomic()
+    for key in keys:
+        steps.expect_absent(key).put(key, b"1", ttl=1000)
+    assert await steps.commit()
+    if is_left:
+        await world.kill_clerk(clerk)
+        config = await world.config()
+        for key in [key for key in keys if config.lookup(key).gid == 1][:3]:
+            await world.move(config.lookup(key).id, 2)
+    assert await other.multi_get(keys) == dict.fromkeys(keys, b"1")
+    assert not await other.atomic().expect(keys[-1], b"2").put(keys[0], b"2").commit()
+    steps = other.atomic()
+    for key in keys:
+        steps.add(key, 1)
+    assert await steps.execute() == [2] * 150
+    await world.decide_all(30)
 
 
 @in_world()
@@ -163,46 +159,42 @@ async def test_an_unreachable_group_blocks_only_its_own_transactions(world: Worl
 
 
 @pytest.mark.parametrize("is_known", cases([False, True], fast=1))
-def test_a_dead_group_locks_nothing_elsewhere(is_known: bool) -> None:
+@in_world(controllers=1)
+async def test_a_dead_group_locks_nothing_elsewhere(world: World, *, is_known: bool) -> None:
     """Applications keep running transactions that need a dead group, whether or not their clerks have used it
     before.
     """
+    clerk, reader = world.clerk(3.0), world.clerk(1.0)
+    here, there = [b"\x01%d" % n for n in range(20)], [b"\xf0%d" % n for n in range(20)]
+    config = await world.config()
+    assert [config.lookup(keys[0]).gid for keys in (here, there)] == [1, 2]
+    await asyncio.gather(*(reader.put(key, b"100") for key in here + there))
+    if is_known:
+        await clerk.get(there[0])
+    for process in world.of(2):
+        world.kill(process, power=False)
 
-    @in_world(controllers=1)
-    async def scenario(world: World) -> None:
-        clerk, reader = world.clerk(3.0), world.clerk(1.0)
-        here, there = [b"\x01%d" % n for n in range(20)], [b"\xf0%d" % n for n in range(20)]
-        config = await world.config()
-        assert [config.lookup(keys[0]).gid for keys in (here, there)] == [1, 2]
-        await asyncio.gather(*(reader.put(key, b"100") for key in here + there))
-        if is_known:
-            await clerk.get(there[0])
-        for process in world.of(2):
-            world.kill(process, power=False)
+    async def transfer(source: bytes, target: bytes) -> None:
+        with pytest.raises(
+            DeadlineExceeded, match="not done before the timeout: group 2 does not answer"
+        ) as late:
+            await clerk.atomic().add(source, -1).add(target, 1).commit()
+        assert not isinstance(late.value, OutcomeUnknown)
 
-        async def transfer(source: bytes, target: bytes) -> None:
-            with pytest.raises(
-                DeadlineExceeded, match="not done before the timeout: group 2 does not answer"
-            ) as late:
-                await clerk.atomic().add(source, -1).add(target, 1).commit()
-            assert not isinstance(late.value, OutcomeUnknown)
-
-        begun = [asyncio.ensure_future(transfer(*pair)) for pair in zip(here, there, strict=True)]
-        await asyncio.sleep(0.5)
-        assert await reader.multi_get(here) == dict.fromkeys(here, b"100")
-        await asyncio.gather(*begun)
-        waiting = clerk.atomic().add(here[0], -1).add(there[0], 1).commit(timeout=30.0)
-        begun = [asyncio.ensure_future(waiting)]
-        await asyncio.sleep(1.0)
-        await world.start_all()
-        await asyncio.gather(*begun)
-        assert await reader.multi_get([here[0], there[0], there[1]], timeout=10.0) == {
-            here[0]: b"99",
-            there[0]: b"101",
-            there[1]: b"100",
-        }
-
-    scenario()
+    begun = [asyncio.ensure_future(transfer(*pair)) for pair in zip(here, there, strict=True)]
+    await asyncio.sleep(0.5)
+    assert await reader.multi_get(here) == dict.fromkeys(here, b"100")
+    await asyncio.gather(*begun)
+    waiting = clerk.atomic().add(here[0], -1).add(there[0], 1).commit(timeout=30.0)
+    begun = [asyncio.ensure_future(waiting)]
+    await asyncio.sleep(1.0)
+    await world.start_all()
+    await asyncio.gather(*begun)
+    assert await reader.multi_get([here[0], there[0], there[1]], timeout=10.0) == {
+        here[0]: b"99",
+        there[0]: b"101",
+        there[1]: b"100",
+    }
 
 
 @pytest.mark.parametrize("seed", cases(range(3), fast=1))
@@ -336,54 +328,50 @@ async def test_a_read_only_transaction_writes_nothing_and_sees_one_snapshot(worl
 
 
 @pytest.mark.parametrize("seed", [0])
-def test_all_senders_of_a_numbered_transaction_share_one_execution(seed: int) -> None:
+@in_world()
+async def test_all_senders_of_a_numbered_transaction_share_one_execution(world: World, *, seed: int) -> None:
     """Several clerks with maps of different ages send the same transactions, and some die. Meanwhile keys
     split, move and change.
     """
+    rng = Random(seed)
+    keys = [b"\x01", b"\x50", b"\x52", b"\x90", b"\xf0"]
+    clerks = [world.clerk(5.0) for _ in range(4)]
+    for clerk in clerks:
+        await clerk.get(keys[0])  # This loads the map from before the changes.
+    reported = dict[int, set[bool]]()
 
-    @in_world()
-    async def scenario(world: World) -> None:
-        rng = Random(seed)
-        keys = [b"\x01", b"\x50", b"\x52", b"\x90", b"\xf0"]
-        clerks = [world.clerk(5.0) for _ in range(4)]
-        for clerk in clerks:
-            await clerk.get(keys[0])  # This loads the map from before the changes.
-        reported = dict[int, set[bool]]()
+    async def send(clerk: AsyncShardClerk, number: int, names: list[bytes]) -> None:
+        await asyncio.sleep(rng.random() * 0.02)
+        body = Body(writes=tuple((APPEND, key, b"%d;" % number) for key in names))
+        try:
+            status, _ = await transact(clerk, body, b"caller of gRPC..", number, 0, 5.0)
+        except TransactionConflict:
+            status = Status.CAS_FAILED
+        except OutcomeUnknown, ClerkClosed:
+            return
+        reported.setdefault(number, set()).add(status == Status.OK)
 
-        async def send(clerk: AsyncShardClerk, number: int, names: list[bytes]) -> None:
-            await asyncio.sleep(rng.random() * 0.02)
-            body = Body(writes=tuple((APPEND, key, b"%d;" % number) for key in names))
-            try:
-                status, _ = await transact(clerk, body, b"caller of gRPC..", number, 0, 5.0)
-            except TransactionConflict:
-                status = Status.CAS_FAILED
-            except OutcomeUnknown, ClerkClosed:
-                return
-            reported.setdefault(number, set()).add(status == Status.OK)
-
-        shard = (await world.config()).lookup(keys[1])
-        for turn in range(4):
-            calls = list[Awaitable[object]]()
-            for number in range(5 * turn, 5 * turn + 5):
-                names = rng.sample(keys, rng.randint(1, 4))
-                calls += [send(clerk, number, names) for clerk in rng.sample(clerks, 3)]
-            begun = asyncio.gather(*calls)
-            if turn == 0:
-                await world.split(shard.id, b"\x51")
-            elif turn == 1:
-                await world.move(shard.id, 3 - shard.gid)
-            else:
-                await asyncio.sleep(0.01)
-                await world.kill_clerk(clerks[turn])
-                clerks[turn] = world.clerk(5.0)
-            await begun
-        await asyncio.sleep(3)
-        values = {key: (await clerks[0].get(key, b"")).split(b";") for key in keys}
-        written = [number for value in values.values() for number in set(value) if value.count(number) > 1]
-        assert not written, f"done twice: {written}"
-        done = {number for value in values.values() for number in value if number}
-        for number, answers in reported.items():
-            assert answers == {b"%d" % number in done}, (number, answers)
-        assert {True} in reported.values()
-
-    scenario()
+    shard = (await world.config()).lookup(keys[1])
+    for turn in range(4):
+        calls = list[Awaitable[object]]()
+        for number in range(5 * turn, 5 * turn + 5):
+            names = rng.sample(keys, rng.randint(1, 4))
+            calls += [send(clerk, number, names) for clerk in rng.sample(clerks, 3)]
+        begun = asyncio.gather(*calls)
+        if turn == 0:
+            await world.split(shard.id, b"\x51")
+        elif turn == 1:
+            await world.move(shard.id, 3 - shard.gid)
+        else:
+            await asyncio.sleep(0.01)
+            await world.kill_clerk(clerks[turn])
+            clerks[turn] = world.clerk(5.0)
+        await begun
+    await asyncio.sleep(3)
+    values = {key: (await clerks[0].get(key, b"")).split(b";") for key in keys}
+    written = [number for value in values.values() for number in set(value) if value.count(number) > 1]
+    assert not written, f"done twice: {written}"
+    done = {number for value in values.values() for number in value if number}
+    for number, answers in reported.items():
+        assert answers == {b"%d" % number in done}, (number, answers)
+    assert {True} in reported.values()

@@ -66,16 +66,13 @@ async def take_lock(clerk):
         ("kv.history", lambda clerk: anext(clerk.history("k", since=0))),
     ],
 )
-def test_a_call_that_a_server_lacks_names_the_remedy(method, use):
-    @against_one_group
-    async def scenario(group, clerk):
-        unknown = reject(Code.BAD_REQUEST, f"a group has no call {method!r}")
-        intercept(group, lambda called, _: unknown if called == method else None)
-        with pytest.raises(BadRequest, match=UPGRADE):
-            await use(clerk)
-        assert group.value(b"k") is None
-
-    scenario()
+@against_one_group
+async def test_a_call_that_a_server_lacks_names_the_remedy(group, clerk, *, method, use):
+    unknown = reject(Code.BAD_REQUEST, f"a group has no call {method!r}")
+    intercept(group, lambda called, _: unknown if called == method else None)
+    with pytest.raises(BadRequest, match=UPGRADE):
+        await use(clerk)
+    assert group.value(b"k") is None
 
 
 @against_one_group

@@ -29,6 +29,7 @@ from shardkv.wire.kv.watches import (
 )
 from shardkv.wire.security.auth import AllowAll, Login
 from tests.client.one_group import OneGroup
+from tests.helpers.runners import run_with
 from tests.sim.loop import run
 
 
@@ -69,64 +70,54 @@ def run_scenario(scenario: Callable[[Scene], Coroutine[Any, Any, None]], max_log
     run(main())
 
 
-def test_the_clerks_of_the_last_callers_stay_open_until_they_are_idle() -> None:
-    async def scenario(scene: Scene) -> None:
-        for name in "abacab":
-            assert await scene.transact(name, Login(name, "token")) == Status.OK
-        assert scene.open == ["a", "b"]
-        assert scene.group.value(b"k") == b"x" * 6
-        assert await scene.gateway.forwarder.call(
-            Principal("c", Login("c", "t")), 1, "g:1", "ctl.changes", b"", 5
-        )
-        await asyncio.sleep(IDLE_SECONDS - 1)
-        await scene.transact("a", Login("a", "token"))
-        assert scene.open == ["a", "b", "c"]
-        await asyncio.sleep(2)
-        assert scene.open == ["a"]
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_the_clerks_of_the_last_callers_stay_open_until_they_are_idle(scene: Scene) -> None:
+    for name in "abacab":
+        assert await scene.transact(name, Login(name, "token")) == Status.OK
+    assert scene.open == ["a", "b"]
+    assert scene.group.value(b"k") == b"x" * 6
+    assert await scene.gateway.forwarder.call(Principal("c", Login("c", "t")), 1, "g:1", "ctl.changes", b"", 5)
+    await asyncio.sleep(IDLE_SECONDS - 1)
+    await scene.transact("a", Login("a", "token"))
+    assert scene.open == ["a", "b", "c"]
+    await asyncio.sleep(2)
+    assert scene.open == ["a"]
 
 
-def test_a_user_without_a_clerk_is_served_while_the_controllers_are_down() -> None:
-    async def scenario(scene: Scene) -> None:
-        await scene.transact("a", Login("a", "token"))
-        await asyncio.sleep(IDLE_SECONDS + 1)
-        serve = scene.group.call
+@run_with(run_scenario)
+async def test_a_user_without_a_clerk_is_served_while_the_controllers_are_down(scene: Scene) -> None:
+    await scene.transact("a", Login("a", "token"))
+    await asyncio.sleep(IDLE_SECONDS + 1)
+    serve = scene.group.call
 
-        async def call(address: str, method: str, *rest: Any) -> bytes:
-            if method.startswith("ctl."):
-                raise Unreachable("it is down")
-            return await serve(address, method, *rest)
+    async def call(address: str, method: str, *rest: Any) -> bytes:
+        if method.startswith("ctl."):
+            raise Unreachable("it is down")
+        return await serve(address, method, *rest)
 
-        scene.group.call = call
-        for name in "abc":
-            assert await scene.transact(name, Login(name, "token")) == Status.OK
-
-    run_scenario(scenario)
+    scene.group.call = call
+    for name in "abc":
+        assert await scene.transact(name, Login(name, "token")) == Status.OK
 
 
-def test_no_clerk_is_closed_while_it_is_in_use() -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.group.gate.clear()
-        first = asyncio.create_task(scene.transact("a", Login("a", "token")))
-        await asyncio.sleep(0.1)
-        with pytest.raises(CallFailed, match="already acting for 1 users") as busy:
-            await scene.transact("b", Login("b", "token"))
-        assert busy.value.code is ErrorCode.BUSY
-        scene.group.gate.set()
-        assert await first == Status.OK
-
-    run_scenario(scenario, max_logins=1)
+@run_with(run_scenario, max_logins=1)
+async def test_no_clerk_is_closed_while_it_is_in_use(scene: Scene) -> None:
+    scene.group.gate.clear()
+    first = asyncio.create_task(scene.transact("a", Login("a", "token")))
+    await asyncio.sleep(0.1)
+    with pytest.raises(CallFailed, match="already acting for 1 users") as busy:
+        await scene.transact("b", Login("b", "token"))
+    assert busy.value.code is ErrorCode.BUSY
+    scene.group.gate.set()
+    assert await first == Status.OK
 
 
-def test_a_gateway_cannot_act_for_a_caller_with_only_a_certificate() -> None:
-    async def scenario(scene: Scene) -> None:
-        with pytest.raises(CallFailed, match="or send a token as well") as denied:
-            await scene.transact("a", None)
-        assert denied.value.code is ErrorCode.DENIED
-        assert await scene.transact("", None) == Status.OK, "this is allowed without access control"
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_gateway_cannot_act_for_a_caller_with_only_a_certificate(scene: Scene) -> None:
+    with pytest.raises(CallFailed, match="or send a token as well") as denied:
+        await scene.transact("a", None)
+    assert denied.value.code is ErrorCode.DENIED
+    assert await scene.transact("", None) == Status.OK, "this is allowed without access control"
 
 
 def test_a_watcher_with_only_a_certificate_gets_the_keys_of_the_group_that_it_calls() -> None:

@@ -68,28 +68,25 @@ async def test_concurrent_repetitions_get_the_same_reply(world):
 
 
 @pytest.mark.parametrize("failing_attempt", [1, 2])
-def test_a_repetition_after_a_lost_reply_and_a_new_leader_is_applied_once(failing_attempt):
-    @with_three_controllers
-    async def scenario(world):
-        _, other = await owners(world)
-        before = (await world.config()).num
-        leader = await world.leader(0)
-        admin, replies = leader.server.admin, []
+@with_three_controllers
+async def test_a_repetition_after_a_lost_reply_and_a_new_leader_is_applied_once(world, *, failing_attempt):
+    _, other = await owners(world)
+    before = (await world.config()).num
+    leader = await world.leader(0)
+    admin, replies = leader.server.admin, []
 
-        async def lose_reply(request):
-            replies.append(await admin(request))
-            if len(replies) == failing_attempt:
-                raise RaftError("the replica has stopped")
-            return replies[-1]
+    async def lose_reply(request):
+        replies.append(await admin(request))
+        if len(replies) == failing_attempt:
+            raise RaftError("the replica has stopped")
+        return replies[-1]
 
-        leader.server.admin = lose_reply
-        service = ControllerService(leader.server, encrypted=False)
-        assert await failure(move(service, other)) == ("UNAVAILABLE", "outcome-unknown")
-        world.kill(leader)
-        reply = await move(services(world)[-1], other)
-        assert (reply.refusal, reply.num) == ("", before + 1)
-
-    scenario()
+    leader.server.admin = lose_reply
+    service = ControllerService(leader.server, encrypted=False)
+    assert await failure(move(service, other)) == ("UNAVAILABLE", "outcome-unknown")
+    world.kill(leader)
+    reply = await move(services(world)[-1], other)
+    assert (reply.refusal, reply.num) == ("", before + 1)
 
 
 @with_three_controllers

@@ -141,26 +141,23 @@ CHANGES = {
 
 @pytest.mark.costly
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_waiting_call_loses_its_permission_with_its_user(change: str) -> None:
-    @in_world(replicas=1, controllers=1)
-    async def scenario(world: World) -> None:
-        accounts = Accounts(1, True, {"app": WRITER})
-        access = AccessControl(lambda: accounts, Member("c", 1, 1), Secrets(), False, Limits())
-        front_end = FrontEnd(service_at(world, leader(world, 1)), access)
-        await lock_keys(world, HERE, THERE)
-        calls = {
-            name: asyncio.create_task(front_end.call(name, sent, 60, [("authorization", "Bearer app:token")]))
-            for name, sent in WAITING_CALLS.items()
-        }
-        await asyncio.sleep(0.1)
-        users, denied = CHANGES[change]
-        accounts = Accounts(2, True, users)
-        await asyncio.wait(calls.values())
-        reasons = {name: call.exception().reason for name, call in calls.items() if call.exception()}
-        assert reasons == dict.fromkeys(denied, DENIED)
-        assert await world.clerk().get(HERE) == b"1"
-
-    scenario()
+@in_world(replicas=1, controllers=1)
+async def test_a_waiting_call_loses_its_permission_with_its_user(world: World, *, change: str) -> None:
+    accounts = Accounts(1, True, {"app": WRITER})
+    access = AccessControl(lambda: accounts, Member("c", 1, 1), Secrets(), False, Limits())
+    front_end = FrontEnd(service_at(world, leader(world, 1)), access)
+    await lock_keys(world, HERE, THERE)
+    calls = {
+        name: asyncio.create_task(front_end.call(name, sent, 60, [("authorization", "Bearer app:token")]))
+        for name, sent in WAITING_CALLS.items()
+    }
+    await asyncio.sleep(0.1)
+    users, denied = CHANGES[change]
+    accounts = Accounts(2, True, users)
+    await asyncio.wait(calls.values())
+    reasons = {name: call.exception().reason for name, call in calls.items() if call.exception()}
+    assert reasons == dict.fromkeys(denied, DENIED)
+    assert await world.clerk().get(HERE) == b"1"
 
 
 @in_world(replicas=1, controllers=1)

@@ -267,26 +267,23 @@ def test_repeated_calls_are_applied_once_through_leader_changes_moves_and_splits
 
 @pytest.mark.costly
 @pytest.mark.parametrize("is_applied", [False, True])
-def test_a_write_without_an_identity_survives_the_death_of_the_leader(is_applied: bool) -> None:
-    @in_world()
-    async def scenario(world: World) -> None:
-        service = service_at(world, follower(world, 2))
-        calls = [
-            asyncio.create_task(service.Incr(pb.IncrRequest(key=HERE, by=1), Context(30))) for _ in range(9)
-        ]
-        dying = await world.leader(1)
-        log, machine = dying.server.replica.core.log, dying.server.machine
+@in_world()
+async def test_a_write_without_an_identity_survives_the_death_of_the_leader(
+    world: World, *, is_applied: bool
+) -> None:
+    service = service_at(world, follower(world, 2))
+    calls = [asyncio.create_task(service.Incr(pb.IncrRequest(key=HERE, by=1), Context(30))) for _ in range(9)]
+    dying = await world.leader(1)
+    log, machine = dying.server.replica.core.log, dying.server.machine
 
-        def progress() -> int:
-            return machine.operations if is_applied else log.last_index
+    def progress() -> int:
+        return machine.operations if is_applied else log.last_index
 
-        before = progress()
-        while progress() == before:
-            await asyncio.sleep(0.0001)
-        world.kill(dying, power=False)
-        assert sorted(reply.value for reply in await asyncio.gather(*calls)) == list(range(1, 10))
-
-    scenario()
+    before = progress()
+    while progress() == before:
+        await asyncio.sleep(0.0001)
+    world.kill(dying, power=False)
+    assert sorted(reply.value for reply in await asyncio.gather(*calls)) == list(range(1, 10))
 
 
 @in_world(controllers=1)

@@ -79,18 +79,17 @@ async def test_a_batch_is_compared_as_a_whole_and_another_shard_applies_its_writ
 
 @pytest.mark.parametrize("is_in_first", [True, False], ids=["first", "second"])
 @pytest.mark.parametrize("invalid_key", [HERE * 5000, b""], ids=["long", "empty"])
-def test_an_invalid_key_does_not_hide_the_reuse_of_an_identity(invalid_key: bytes, is_in_first: bool) -> None:
-    @small_world
-    async def scenario(world: World) -> None:
-        front_end = await front_end_of(world)
-        first, second = ([{"put": {"key": HERE, "value": value}}] for value in (b"1", b"2"))
-        (first if is_in_first else second).append({"put": {"key": invalid_key}})
-        await front_end.call("Batch", pb.BatchRequest(operations=first, identity=identity(1)))
-        reply = await front_end.call("Batch", pb.BatchRequest(operations=second, identity=identity(1)))
-        assert reply.results[0].error.reason == "refused"
-        assert await world.clerk().get(HERE) == b"1"
-
-    scenario()
+@small_world
+async def test_an_invalid_key_does_not_hide_the_reuse_of_an_identity(
+    world: World, *, invalid_key: bytes, is_in_first: bool
+) -> None:
+    front_end = await front_end_of(world)
+    first, second = ([{"put": {"key": HERE, "value": value}}] for value in (b"1", b"2"))
+    (first if is_in_first else second).append({"put": {"key": invalid_key}})
+    await front_end.call("Batch", pb.BatchRequest(operations=first, identity=identity(1)))
+    reply = await front_end.call("Batch", pb.BatchRequest(operations=second, identity=identity(1)))
+    assert reply.results[0].error.reason == "refused"
+    assert await world.clerk().get(HERE) == b"1"
 
 
 @small_world

@@ -11,6 +11,7 @@ import pytest
 from shardkv.gateway.errors import is_repetition
 from tests.gateway.quiet_streams import KV_WATCH, listening
 from tests.gateway.silent_proxy import SilentProxy
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.wire.streams import run_scenario
 
@@ -42,18 +43,15 @@ def test_the_node_example_has_the_settings_of_the_guide():
     assert settings | {"grpc.keepalive_timeout_ms": timeout} == for_all_languages
 
 
-def test_a_server_accepts_the_pings_on_an_idle_connection_and_during_a_quiet_watch():
+@run_with(run_scenario)
+async def test_a_server_accepts_the_pings_on_an_idle_connection_and_during_a_quiet_watch():
     """By default, gRPC sends GOAWAY at the third ping that is too early."""
-
-    async def scenario():
-        async with connected() as (idle_proxy, idle), connected() as (watch_proxy, watching):
-            watch = watching.unary_stream(KV_WATCH)(b"")
-            for proxy, channel in ((idle_proxy, idle), (watch_proxy, watching)):
-                await eventually(lambda proxy=proxy: proxy.connections[0].pings >= 6, seconds=30)
-                assert channel.get_state() is grpc.ChannelConnectivity.READY and len(proxy.connections) == 1
-            assert not watch.done()
-
-    run_scenario(scenario)
+    async with connected() as (idle_proxy, idle), connected() as (watch_proxy, watching):
+        watch = watching.unary_stream(KV_WATCH)(b"")
+        for proxy, channel in ((idle_proxy, idle), (watch_proxy, watching)):
+            await eventually(lambda proxy=proxy: proxy.connections[0].pings >= 6, seconds=30)
+            assert channel.get_state() is grpc.ChannelConnectivity.READY and len(proxy.connections) == 1
+        assert not watch.done()
 
 
 def test_the_retry_policy_of_the_guide_repeats_the_largest_request():
@@ -84,11 +82,9 @@ def test_the_retry_policy_of_the_guide_repeats_the_largest_request():
     assert were_marked == [False, True]
 
 
-def test_a_watch_at_a_silent_machine_ends_with_a_code_that_is_retried():
-    async def scenario():
-        async with connected() as (proxy, channel):
-            watch = channel.unary_stream(KV_WATCH)(b"", timeout=15.0)
-            proxy.is_silent = True
-            assert await watch.code() is grpc.StatusCode.UNAVAILABLE
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_watch_at_a_silent_machine_ends_with_a_code_that_is_retried():
+    async with connected() as (proxy, channel):
+        watch = channel.unary_stream(KV_WATCH)(b"", timeout=15.0)
+        proxy.is_silent = True
+        assert await watch.code() is grpc.StatusCode.UNAVAILABLE

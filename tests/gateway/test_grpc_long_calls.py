@@ -16,6 +16,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.open_calls import LIMITS
 from tests.chaos.grpc_channel import RealChannel
 from tests.gateway.grpc_world import RpcFailure
+from tests.helpers.runners import on_a_real_loop
 
 pytestmark = pytest.mark.processes
 
@@ -47,17 +48,15 @@ async def first_reply(watch: grpc.aio.UnaryStreamCall) -> str:
         return error.trailing_metadata().get("shardkv-error") or "cut off"
 
 
-def test_watches_never_block_the_other_calls_of_their_channel(live: LiveCluster) -> None:
-    async def scenario() -> None:
-        channel, limit = RealChannel([live.leader(1).address]), LIMITS.streams_per_connection
-        requests = [pb.WatchRequest(start=b"w/%d/" % n, end=b"w/%d0" % n) for n in range(limit + 150)]
-        watches = [channel.stub.Watch(request, timeout=SECONDS) for request in requests]
-        assert Counter(await asyncio.gather(*map(first_reply, watches))) == {"reset": limit, "busy": 150}
-        gets = [channel.call("Get", pb.GetRequest(key=b"absent"), SECONDS) for _ in range(300)]
-        assert await asyncio.gather(*gets) == [pb.GetReply()] * 300
-        await channel.close()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_watches_never_block_the_other_calls_of_their_channel(live: LiveCluster) -> None:
+    channel, limit = RealChannel([live.leader(1).address]), LIMITS.streams_per_connection
+    requests = [pb.WatchRequest(start=b"w/%d/" % n, end=b"w/%d0" % n) for n in range(limit + 150)]
+    watches = [channel.stub.Watch(request, timeout=SECONDS) for request in requests]
+    assert Counter(await asyncio.gather(*map(first_reply, watches))) == {"reset": limit, "busy": 150}
+    gets = [channel.call("Get", pb.GetRequest(key=b"absent"), SECONDS) for _ in range(300)]
+    assert await asyncio.gather(*gets) == [pb.GetReply()] * 300
+    await channel.close()
 
 
 def test_heartbeats_keep_an_idle_watch_open_behind_haproxy(live: LiveCluster, tmp_path: Path) -> None:

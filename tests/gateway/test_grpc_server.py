@@ -21,6 +21,7 @@ from shardkv.gateway.server import GrpcServer, pool_size
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
 from shardkv.wire.rpc.listener import GrpcConnections
 from shardkv.wire.util.tasks import cancel_and_wait
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.loop import run
 
 REQUEST = health_pb2.HealthCheckRequest()
@@ -226,15 +227,13 @@ def test_watches_that_have_ended_do_not_count_toward_their_connection(monkeypatc
     run(scenario())
 
 
-def test_a_long_message_does_not_displace_the_reason() -> None:
+@on_a_real_loop
+async def test_a_long_message_does_not_displace_the_reason() -> None:
     async def check(request: Any, context: Any) -> None:
         raise CallFailed(ErrorCode.INVALID, "\udcff" + "ä" * 20_000)
 
-    async def scenario() -> None:
-        async with two_servers(check) as stubs:
-            with pytest.raises(grpc.aio.AioRpcError) as failed:
-                await stubs[0].Check(REQUEST)
-        assert failed.value.trailing_metadata()["shardkv-error"] == "invalid"
-        assert failed.value.details() == "?" + "ä" * (MAX_MESSAGE_BYTES // 2 - 1)
-
-    asyncio.run(scenario())
+    async with two_servers(check) as stubs:
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await stubs[0].Check(REQUEST)
+    assert failed.value.trailing_metadata()["shardkv-error"] == "invalid"
+    assert failed.value.details() == "?" + "ä" * (MAX_MESSAGE_BYTES // 2 - 1)

@@ -72,34 +72,27 @@ async def test_bad_requests_for_snapshots_are_rejected(world: World) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("transfers", cases([25, 100], fast=1))
-def test_snapshots_add_up_and_make_no_grpc_write_fail(transfers: int) -> None:
-    @in_world()
-    async def scenario(world: World) -> None:
-        writer, reader = (service_at(world, follower(world, gid)) for gid in (1, 2))
-        transfer = [{"key": HERE, "add": -1}, {"key": THERE, "add": 1}]
+@in_world()
+async def test_snapshots_add_up_and_make_no_grpc_write_fail(world: World, *, transfers: int) -> None:
+    writer, reader = (service_at(world, follower(world, gid)) for gid in (1, 2))
+    transfer = [{"key": HERE, "add": -1}, {"key": THERE, "add": 1}]
 
-        async def write() -> None:
-            for seq in range(1, 2 * transfers, 2):
-                assert (
-                    await writer.Txn(pb.TxnRequest(write=transfer, identity=identity(seq, seq)), Context(30))
-                ).done
-                await writer.Put(
-                    pb.PutRequest(key=HERE + b"x", identity=identity(seq + 1, seq + 1)), Context(30)
-                )
+    async def write() -> None:
+        for seq in range(1, 2 * transfers, 2):
+            assert (
+                await writer.Txn(pb.TxnRequest(write=transfer, identity=identity(seq, seq)), Context(30))
+            ).done
+            await writer.Put(pb.PutRequest(key=HERE + b"x", identity=identity(seq + 1, seq + 1)), Context(30))
 
-        writing, seen = asyncio.create_task(write()), set()
-        while not writing.done():
-            token = (await reader.OpenSnapshot(pb.OpenSnapshotRequest(), Context(30))).snapshot
-            reply = await reader.SnapshotGet(
-                pb.SnapshotGetRequest(snapshot=token, keys=[HERE, THERE]), Context()
-            )
-            seen.add(tuple(int(each.value or 0) for each in reply.values))
-            await reader.CloseSnapshot(pb.CloseSnapshotRequest(snapshot=token), Context())
-        await writing
-        assert len(seen) > 3 and {sum(values) for values in seen} == {0}
-        assert await world.clerk().get(THERE) == b"%d" % transfers
-
-    scenario()
+    writing, seen = asyncio.create_task(write()), set()
+    while not writing.done():
+        token = (await reader.OpenSnapshot(pb.OpenSnapshotRequest(), Context(30))).snapshot
+        reply = await reader.SnapshotGet(pb.SnapshotGetRequest(snapshot=token, keys=[HERE, THERE]), Context())
+        seen.add(tuple(int(each.value or 0) for each in reply.values))
+        await reader.CloseSnapshot(pb.CloseSnapshotRequest(snapshot=token), Context())
+    await writing
+    assert len(seen) > 3 and {sum(values) for values in seen} == {0}
+    assert await world.clerk().get(THERE) == b"%d" % transfers
 
 
 @in_world()

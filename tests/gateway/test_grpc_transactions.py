@@ -60,45 +60,42 @@ async def test_a_rejection_by_a_group_has_a_machine_readable_reason(world: World
 @pytest.mark.costly
 @pytest.mark.parametrize("other", [HERE + b"x", THERE], ids=["one group", "two groups"])
 @pytest.mark.parametrize("has_identity", [False, True])
-def test_reads_ttls_and_results(other: bytes, has_identity: bool) -> None:
-    @in_world()
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        await clerk.put(HERE, "41")
-        await clerk.put(other, "ab")
-        services = [service_at(world, follower(world, gid)) for gid in (1, 2)]
+@in_world()
+async def test_reads_ttls_and_results(world: World, *, other: bytes, has_identity: bool) -> None:
+    clerk = world.clerk()
+    await clerk.put(HERE, "41")
+    await clerk.put(other, "ab")
+    services = [service_at(world, follower(world, gid)) for gid in (1, 2)]
 
-        async def run(seq: int, **fields: object) -> pb.TxnReply:
-            sent = pb.TxnRequest(identity=identity(seq) if has_identity else None, **fields)
-            reply = await services[0].Txn(sent, Context())
-            if has_identity:
-                assert await services[1].Txn(sent, Context()) == reply, "a repetition gets the first reply"
-            return reply
+    async def run(seq: int, **fields: object) -> pb.TxnReply:
+        sent = pb.TxnRequest(identity=identity(seq) if has_identity else None, **fields)
+        reply = await services[0].Txn(sent, Context())
+        if has_identity:
+            assert await services[1].Txn(sent, Context()) == reply, "a repetition gets the first reply"
+        return reply
 
-        writes = [
-            Write(key=HERE, add=1),
-            Write(key=other, append=b"c"),
-            Write(key=other, expire=True, ttl_ms=90_000),
-            Write(key=HERE + b"new", put=b"v", ttl_ms=60_000),
-            Write(key=HERE + b"none", delete=True),
-        ]
-        reply = await run(1, write=writes, read=[other, HERE, HERE + b"new"], want_results=True)
-        assert reply.done and list(reply.results) == [42, 3, 1, 0, 0]
-        assert [(each.found, each.value) for each in reply.read] == [(True, b"ab"), (True, b"41"), (False, b"")]
-        assert 80 < await clerk.ttl(other) <= 90 and 50 < await clerk.ttl(HERE + b"new") <= 60
+    writes = [
+        Write(key=HERE, add=1),
+        Write(key=other, append=b"c"),
+        Write(key=other, expire=True, ttl_ms=90_000),
+        Write(key=HERE + b"new", put=b"v", ttl_ms=60_000),
+        Write(key=HERE + b"none", delete=True),
+    ]
+    reply = await run(1, write=writes, read=[other, HERE, HERE + b"new"], want_results=True)
+    assert reply.done and list(reply.results) == [42, 3, 1, 0, 0]
+    assert [(each.found, each.value) for each in reply.read] == [(True, b"ab"), (True, b"41"), (False, b"")]
+    assert 80 < await clerk.ttl(other) <= 90 and 50 < await clerk.ttl(HERE + b"new") <= 60
 
-        reply = await run(2, write=writes[:2], want_results=True)
-        assert reply == pb.TxnReply(done=True, results=[43, 4])
-        assert await run(3, write=writes[1:4]) == pb.TxnReply(done=True)
+    reply = await run(2, write=writes[:2], want_results=True)
+    assert reply == pb.TxnReply(done=True, results=[43, 4])
+    assert await run(3, write=writes[1:4]) == pb.TxnReply(done=True)
 
-        wrong = [pb.TxnRequest.Expectation(key=other, value=b"ab")]
-        refused = pb.TxnReply(unexpected=other, read=[pb.GetReply(found=True, value=b"43")])
-        assert await run(4, expect=wrong, write=writes[:1], read=[HERE]) == refused
-        assert await run(5, expect=wrong, read=[HERE]) == refused
-        assert await run(6, expect=wrong, write=writes[:1]) == pb.TxnReply(unexpected=other)
-        assert [each.value for each in (await run(7, read=[HERE, other])).read] == [b"43", b"abccc"]
-
-    scenario()
+    wrong = [pb.TxnRequest.Expectation(key=other, value=b"ab")]
+    refused = pb.TxnReply(unexpected=other, read=[pb.GetReply(found=True, value=b"43")])
+    assert await run(4, expect=wrong, write=writes[:1], read=[HERE]) == refused
+    assert await run(5, expect=wrong, read=[HERE]) == refused
+    assert await run(6, expect=wrong, write=writes[:1]) == pb.TxnReply(unexpected=other)
+    assert [each.value for each in (await run(7, read=[HERE, other])).read] == [b"43", b"abccc"]
 
 
 @pytest.mark.costly
@@ -124,17 +121,14 @@ async def test_a_failed_expectation_is_final_for_its_identity(world: World) -> N
 
 
 @pytest.mark.costly
-def test_a_prepare_that_finds_its_keys_locked_is_retried() -> None:
-    @in_world()
-    async def scenario(world: World) -> None:
-        services = [service_at(world, follower(world, gid)) for gid in (1, 2)]
-        await lock_keys(world, HERE + b"x", THERE)  # The first part votes yes, and the second no.
-        calls = [each.Txn(request(1, HERE, THERE), Context(60)) for each in services]
-        assert all(reply.done for reply in await asyncio.gather(*calls))
-        assert (await services[0].Txn(request(1, HERE, THERE), Context(60))).done
-        assert await world.clerk().get(HERE) == b"1"
-
-    scenario()
+@in_world()
+async def test_a_prepare_that_finds_its_keys_locked_is_retried(world: World) -> None:
+    services = [service_at(world, follower(world, gid)) for gid in (1, 2)]
+    await lock_keys(world, HERE + b"x", THERE)  # The first part votes yes, and the second no.
+    calls = [each.Txn(request(1, HERE, THERE), Context(60)) for each in services]
+    assert all(reply.done for reply in await asyncio.gather(*calls))
+    assert (await services[0].Txn(request(1, HERE, THERE), Context(60))).done
+    assert await world.clerk().get(HERE) == b"1"
 
 
 @pytest.mark.costly
@@ -187,23 +181,20 @@ async def test_a_transaction_that_reuses_the_identity_of_an_incr_is_refused(worl
 
 @pytest.mark.costly
 @pytest.mark.parametrize("has_identity", [False, True])
-def test_a_transaction_that_waits_for_a_dead_group_does_not_block_another(has_identity: bool) -> None:
-    @in_world(groups=(1, 2, 3), shards=3, replicas=1, controllers=1)
-    async def scenario(world: World) -> None:
-        keys = {shard.gid: shard.start + b"\1" for shard in (await world.config()).shards()}
-        shared, healthy, dead = sorted(keys, key=keys.get)
-        service = service_at(world, leader(world, shared))
-        world.kill(world.of(dead)[0], power=False)
-        await failure(service.Txn(request(0, keys[shared] + b"probe", keys[dead]), Context(4)))
-        stuck = asyncio.create_task(
-            service.Txn(request(int(has_identity), keys[shared], keys[dead]), Context(90))
-        )
-        await asyncio.sleep(1)
-        assert (await service.Txn(request(2 * has_identity, keys[shared], keys[healthy]), Context(1))).done
-        await world.start(world.of(dead)[0])
-        assert (await stuck).done
-
-    scenario()
+@in_world(groups=(1, 2, 3), shards=3, replicas=1, controllers=1)
+async def test_a_transaction_that_waits_for_a_dead_group_does_not_block_another(
+    world: World, *, has_identity: bool
+) -> None:
+    keys = {shard.gid: shard.start + b"\1" for shard in (await world.config()).shards()}
+    shared, healthy, dead = sorted(keys, key=keys.get)
+    service = service_at(world, leader(world, shared))
+    world.kill(world.of(dead)[0], power=False)
+    await failure(service.Txn(request(0, keys[shared] + b"probe", keys[dead]), Context(4)))
+    stuck = asyncio.create_task(service.Txn(request(int(has_identity), keys[shared], keys[dead]), Context(90)))
+    await asyncio.sleep(1)
+    assert (await service.Txn(request(2 * has_identity, keys[shared], keys[healthy]), Context(1))).done
+    await world.start(world.of(dead)[0])
+    assert (await stuck).done
 
 
 @in_world(shards=2, replicas=1, controllers=1)

@@ -1,6 +1,7 @@
 """Small helpers that the tests of several folders share. Begin with `waiting.py`.
 
 waiting.py       `until` and `eventually`, which wait for a condition
+runners.py       `on_a_real_loop` and `run_with`, which turn an `async def` into a test
 cases.py         `cases`, which leaves a test's further cases to `make test-slow`
 clerk_methods.py a sample call of each simple method of the clerk
 refusals.py      `assert_refused`, which checks why a command has failed

@@ -8,6 +8,7 @@ import pytest
 
 from shardkv import Busy
 from shardkv.wire.kv.frames import MAX_SECTIONS
+from tests.helpers.runners import run_with
 from tests.limits.cluster import MIB, QUICK_SECONDS, check_equal, listed, long_keys, simulate
 from tests.limits.front_ends import request_of
 from tests.limits.largest_calls import new_identity
@@ -56,15 +57,13 @@ def test_a_full_page_of_the_longest_keys_is_applied_to_many_shards(ttl):
 
 
 @below("Clerk's batch")
-def test_a_small_batch_changes_many_large_values():
-    async def scenario(cluster):
-        keys = await store_large_values(cluster)
-        async with cluster.watching(), cluster.moving(keys[0]), cluster.clerk.batch() as batch:
-            for key in keys:
-                batch.append(key, b"x")
-        check_equal(await cluster.clerk.multi_get(keys), dict.fromkeys(keys, bytes(MIB - 1) + b"x"))
-
-    simulate(scenario, replicas=1)
+@run_with(simulate, replicas=1)
+async def test_a_small_batch_changes_many_large_values(cluster):
+    keys = await store_large_values(cluster)
+    async with cluster.watching(), cluster.moving(keys[0]), cluster.clerk.batch() as batch:
+        for key in keys:
+            batch.append(key, b"x")
+    check_equal(await cluster.clerk.multi_get(keys), dict.fromkeys(keys, bytes(MIB - 1) + b"x"))
 
 
 @above("Clerk's batch")
@@ -132,19 +131,19 @@ def test_a_full_grpc_batch_of_the_longest_keys_is_applied_to_many_shards(is_conn
 @below("gRPC batch")
 @above("gRPC batch")
 @pytest.mark.parametrize("is_connect", [False, True], ids=["grpc", "connect"])
-def test_a_small_grpc_batch_changes_many_large_values_but_reads_only_those_that_fit(is_connect):
-    async def scenario(cluster):
-        keys = await store_large_values(cluster)
-        appends = [{"append": {"key": key, "value": b"x"}} for key in keys]
-        gets = [{"get": {"key": key}} for key in keys]
-        async with cluster.watching(), cluster.moving(keys[0]):
-            reply = await cluster.services[is_connect]("Batch", operations=appends + gets)
-        written, read = reply.results[: len(keys)], reply.results[len(keys) :]
-        assert {result.WhichOneof("what") for result in written} == {"append"}
-        outcomes = Counter(result.error.reason or len(result.get.value) for result in read)
-        assert outcomes == {MIB: 3, "too-large": len(keys) - 3}
-
-    simulate(scenario, replicas=1)
+@run_with(simulate, replicas=1)
+async def test_a_small_grpc_batch_changes_many_large_values_but_reads_only_those_that_fit(
+    cluster, *, is_connect
+):
+    keys = await store_large_values(cluster)
+    appends = [{"append": {"key": key, "value": b"x"}} for key in keys]
+    gets = [{"get": {"key": key}} for key in keys]
+    async with cluster.watching(), cluster.moving(keys[0]):
+        reply = await cluster.services[is_connect]("Batch", operations=appends + gets)
+    written, read = reply.results[: len(keys)], reply.results[len(keys) :]
+    assert {result.WhichOneof("what") for result in written} == {"append"}
+    outcomes = Counter(result.error.reason or len(result.get.value) for result in read)
+    assert outcomes == {MIB: 3, "too-large": len(keys) - 3}
 
 
 @below("gRPC batch")

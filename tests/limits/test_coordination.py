@@ -9,6 +9,7 @@ from shardkv.client.core.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
 from shardkv.client.queues.keys import QueueKeys
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.lock_queue import lock_keys
+from tests.helpers.runners import run_with
 from tests.limits.cluster import MIB, check_equal, listed, simulate
 from tests.limits.rows import above, below
 
@@ -126,9 +127,7 @@ def test_all_1000_slots_of_a_semaphore_with_the_longest_name_are_held_through_a_
 
 
 @above("Semaphore")
-def test_a_semaphore_with_more_slots_is_refused():
-    async def scenario(cluster):
-        async with cluster.refusing(ValueError, "1 to 1000 slots"):
-            await cluster.clerk.semaphore("s", SLOTS + 1).acquire()
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_semaphore_with_more_slots_is_refused(cluster):
+    async with cluster.refusing(ValueError, "1 to 1000 slots"):
+        await cluster.clerk.semaphore("s", SLOTS + 1).acquire()

@@ -7,6 +7,7 @@ from shardkv.client.core.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
 from shardkv.state.ownership import State
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.transactions import MAX_PARTICIPANT_BYTES
+from tests.helpers.runners import run_with
 from tests.limits.cluster import check_equal, simulate
 from tests.limits.front_ends import REDIS_PREFIX, Refused, path_of
 from tests.limits.largest_calls import CASES, Data, data_for
@@ -39,16 +40,14 @@ def test_a_call_works_with_the_largest_sizes(limits, state, name):
 
 
 @below("Key")
-def test_a_key_may_have_one_byte():
-    async def scenario(cluster):
-        async with cluster.watching():
-            await cluster.clerk.put(b"\x00", b"clerk")
-            await cluster.grpc("Put", key=b"\x01", value=b"gRPC")
-            await cluster.http("PUT", path_of(b"\xff"), b"HTTP")
-        found = await cluster.clerk.read_atomic([b"\x00", b"\x01", b"\xff"])
-        assert list(found.values()) == [b"clerk", b"gRPC", b"HTTP"]
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_key_may_have_one_byte(cluster):
+    async with cluster.watching():
+        await cluster.clerk.put(b"\x00", b"clerk")
+        await cluster.grpc("Put", key=b"\x01", value=b"gRPC")
+        await cluster.http("PUT", path_of(b"\xff"), b"HTTP")
+    found = await cluster.clerk.read_atomic([b"\x00", b"\x01", b"\xff"])
+    assert list(found.values()) == [b"clerk", b"gRPC", b"HTTP"]
 
 
 async def check_writes_are_refused(cluster, key, value, far_key, error):

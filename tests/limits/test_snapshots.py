@@ -7,6 +7,7 @@ import pytest
 
 from shardkv import Busy, SnapshotExpired
 from shardkv.storage.memory import MemoryEngine
+from tests.helpers.runners import run_with
 from tests.limits.cluster import MIB, QUICK_SECONDS, check_equal, long_keys, raises, simulate
 from tests.limits.rows import above, below
 from tests.sim.shared.access import User
@@ -56,51 +57,46 @@ async def check_next_snapshot_is_refused(cluster, caller, text):
 
 @below("Open snapshots per group")
 @above("Open snapshots per group")
-def test_a_user_may_have_64_snapshots_and_a_group_128():
-    async def scenario(cluster):
-        ada, bob, eve = await three_callers(cluster)
-        await ada.clerk.put(KEYS[-1], bytes(MIB))
-        async with cluster.watching():
-            async with cluster.moving(KEYS[0]):
-                of_ada = await open_snapshots(ada.clerk, PER_USER)
-            await check_next_snapshot_is_refused(cluster, ada, "ada has 64 open snapshots")
-            async with cluster.moving(KEYS[0]):
-                of_bob = await open_snapshots(bob.clerk, PER_GROUP - PER_USER)
-            await check_next_snapshot_is_refused(cluster, eve, "128 snapshots are open")
-            async with cluster.moving(KEYS[-1]):
-                await ada.clerk.delete(KEYS[-1])
-        await check_snapshots(of_ada)
-        await check_snapshots(of_bob)
-        check_equal(await of_ada[0].get(KEYS[-1]), bytes(MIB))
-        waiting = asyncio.create_task(open_snapshots(eve.clerk, 1))
-        await asyncio.sleep(QUICK_SECONDS)
-        await of_ada[0].close()
-        await check_snapshots(await waiting)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_user_may_have_64_snapshots_and_a_group_128(cluster):
+    ada, bob, eve = await three_callers(cluster)
+    await ada.clerk.put(KEYS[-1], bytes(MIB))
+    async with cluster.watching():
+        async with cluster.moving(KEYS[0]):
+            of_ada = await open_snapshots(ada.clerk, PER_USER)
+        await check_next_snapshot_is_refused(cluster, ada, "ada has 64 open snapshots")
+        async with cluster.moving(KEYS[0]):
+            of_bob = await open_snapshots(bob.clerk, PER_GROUP - PER_USER)
+        await check_next_snapshot_is_refused(cluster, eve, "128 snapshots are open")
+        async with cluster.moving(KEYS[-1]):
+            await ada.clerk.delete(KEYS[-1])
+    await check_snapshots(of_ada)
+    await check_snapshots(of_bob)
+    check_equal(await of_ada[0].get(KEYS[-1]), bytes(MIB))
+    waiting = asyncio.create_task(open_snapshots(eve.clerk, 1))
+    await asyncio.sleep(QUICK_SECONDS)
+    await of_ada[0].close()
+    await check_snapshots(await waiting)
 
 
 @below("Overwritten data that a snapshot keeps")
 @above("Overwritten data that a snapshot keeps")
-def test_a_snapshot_expires_once_it_keeps_over_4_gib():
+@run_with(simulate)
+async def test_a_snapshot_expires_once_it_keeps_over_4_gib(cluster):
     """The engine only reports these sizes. `tests/cluster/test_read_snapshots.py` checks how RocksDB's grow."""
-
-    async def scenario(cluster):
-        clerk = cluster.clerk
-        await cluster.spread(KEYS)
-        await clerk.put(KEYS[0], bytes(MIB))
-        with mock.patch.object(MemoryEngine, "pinned_bytes", return_value=0) as pinned_bytes:
-            snapshot = await clerk.snapshot()
-            async with cluster.watching(), cluster.moving(KEYS[0]):
-                await clerk.put(KEYS[0], b"new")
-                pinned_bytes.return_value = KEPT_BYTES
-            younger = await clerk.snapshot()
-            await asyncio.sleep(2)
-            check_equal(await snapshot.get(KEYS[0]), bytes(MIB))
-            pinned_bytes.return_value = KEPT_BYTES + 1
-            await asyncio.sleep(2)
-            async with cluster.refusing(SnapshotExpired):
-                await snapshot.get(KEYS[0])
-            assert await younger.get(KEYS[0]) == b"new"
-
-    simulate(scenario)
+    clerk = cluster.clerk
+    await cluster.spread(KEYS)
+    await clerk.put(KEYS[0], bytes(MIB))
+    with mock.patch.object(MemoryEngine, "pinned_bytes", return_value=0) as pinned_bytes:
+        snapshot = await clerk.snapshot()
+        async with cluster.watching(), cluster.moving(KEYS[0]):
+            await clerk.put(KEYS[0], b"new")
+            pinned_bytes.return_value = KEPT_BYTES
+        younger = await clerk.snapshot()
+        await asyncio.sleep(2)
+        check_equal(await snapshot.get(KEYS[0]), bytes(MIB))
+        pinned_bytes.return_value = KEPT_BYTES + 1
+        await asyncio.sleep(2)
+        async with cluster.refusing(SnapshotExpired):
+            await snapshot.get(KEYS[0])
+        assert await younger.get(KEYS[0]) == b"new"

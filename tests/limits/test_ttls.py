@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from shardkv.client.core.limits import DEFAULT_LIMITS
+from tests.helpers.runners import run_with
 from tests.limits.cluster import check_equal, simulate
 from tests.limits.front_ends import path_of
 from tests.limits.largest_calls import Data
@@ -70,49 +71,43 @@ async def store_old_value(cluster):
 
 @below("TTL")
 @pytest.mark.parametrize("name", [*CLERK, *SERVICE, *REDIS, "http_put"])
-def test_ttls_of_ten_years_and_of_one_millisecond_survive_a_move(name):
-    async def scenario(cluster):
-        await store_old_value(cluster)
-        async with cluster.watching():
-            async with cluster.moving(KEY):
-                await write(cluster, name, TEN_YEARS_MS)
-            assert TEN_YEARS_MS - 10_000 < 1000 * await cluster.clerk.ttl(KEY) <= TEN_YEARS_MS
-            await cluster.clerk.put(KEY, OLD, keep_ttl=True)
-            assert TEN_YEARS_MS - 10_000 < await cluster.redis("PTTL", REDIS_KEY) <= TEN_YEARS_MS
-            async with cluster.moving(KEY):
-                await write(cluster, name, 1)
-            await asyncio.sleep(1)
-            check_equal(await cluster.clerk.get(KEY), None)
-
-    simulate(scenario, groups=3)
+@run_with(simulate, groups=3)
+async def test_ttls_of_ten_years_and_of_one_millisecond_survive_a_move(cluster, *, name):
+    await store_old_value(cluster)
+    async with cluster.watching():
+        async with cluster.moving(KEY):
+            await write(cluster, name, TEN_YEARS_MS)
+        assert TEN_YEARS_MS - 10_000 < 1000 * await cluster.clerk.ttl(KEY) <= TEN_YEARS_MS
+        await cluster.clerk.put(KEY, OLD, keep_ttl=True)
+        assert TEN_YEARS_MS - 10_000 < await cluster.redis("PTTL", REDIS_KEY) <= TEN_YEARS_MS
+        async with cluster.moving(KEY):
+            await write(cluster, name, 1)
+        await asyncio.sleep(1)
+        check_equal(await cluster.clerk.get(KEY), None)
 
 
 @above("TTL")
-def test_a_longer_ttl_and_a_shorter_one_are_refused():
-    async def scenario(cluster):
-        await store_old_value(cluster)
-        for name in CLERK:
-            for ttl_ms in (0.999, TEN_YEARS_MS + 1):
-                async with cluster.refusing(ValueError, "from 1 ms to 10 years"):
-                    await write(cluster, name, ttl_ms)
-        for name in (*SERVICE, "http_put"):
-            async with cluster.refusing("invalid"):
-                await write(cluster, name, TEN_YEARS_MS + 1)
+@run_with(simulate)
+async def test_a_longer_ttl_and_a_shorter_one_are_refused(cluster):
+    await store_old_value(cluster)
+    for name in CLERK:
+        for ttl_ms in (0.999, TEN_YEARS_MS + 1):
+            async with cluster.refusing(ValueError, "from 1 ms to 10 years"):
+                await write(cluster, name, ttl_ms)
+    for name in (*SERVICE, "http_put"):
         async with cluster.refusing("invalid"):
-            await write(cluster, "http_put", 0)
-        async with cluster.refusing("ERR", "invalid expire time"):
-            await write(cluster, "redis_set", 0)
-
-    simulate(scenario)
+            await write(cluster, name, TEN_YEARS_MS + 1)
+    async with cluster.refusing("invalid"):
+        await write(cluster, "http_put", 0)
+    async with cluster.refusing("ERR", "invalid expire time"):
+        await write(cluster, "redis_set", 0)
 
 
 @above("TTL")
 @pytest.mark.parametrize("name", REDIS)
-def test_a_longer_ttl_of_a_redis_client_never_ends(name):
-    async def scenario(cluster):
-        await store_old_value(cluster)
-        await cluster.clerk.expire(KEY, 60)
-        await write(cluster, name, TEN_YEARS_MS + 1)
-        assert await cluster.redis("PTTL", REDIS_KEY) == -1
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_longer_ttl_of_a_redis_client_never_ends(cluster, *, name):
+    await store_old_value(cluster)
+    await cluster.clerk.expire(KEY, 60)
+    await write(cluster, name, TEN_YEARS_MS + 1)
+    assert await cluster.redis("PTTL", REDIS_KEY) == -1

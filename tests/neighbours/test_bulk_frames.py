@@ -14,54 +14,50 @@ from shardkv.wire.rpc.interface import Dialer
 from tests.neighbours.ways import Grpc
 from tests.neighbours.world import NEAR, TROUBLED, make_world, now
 from tests.sim.environment.network import IS_BULK
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
-def test_only_large_requests_and_reads_of_large_values_are_bulk():
-    async def scenario():
-        world = await make_world()
-        way, call, sent = Grpc(world), world.network.call, []
+@in_virtual_time
+async def test_only_large_requests_and_reads_of_large_values_are_bulk():
+    world = await make_world()
+    way, call, sent = Grpc(world), world.network.call, []
 
-        async def record(source, target, method, *arguments):
-            if source == way.address and method.startswith("kv."):
-                sent.append(IS_BULK.get())
-            return await call(source, target, method, *arguments)
+    async def record(source, target, method, *arguments):
+        if source == way.address and method.startswith("kv."):
+            sent.append(IS_BULK.get())
+        return await call(source, target, method, *arguments)
 
-        async def are_bulk(*calls):
-            sent.clear()
-            for each in calls:
-                await each
-            return sent
+    async def are_bulk(*calls):
+        sent.clear()
+        for each in calls:
+            await each
+        return sent
 
-        def gets(count):
-            return way.call("Batch", pb.BatchRequest(operations=[{"get": {"key": NEAR}}] * count))
+    def gets(count):
+        return way.call("Batch", pb.BatchRequest(operations=[{"get": {"key": NEAR}}] * count))
 
-        world.network.call = record
-        small, large = bytes(MAX_SMALL_BYTES), bytes(2 * MAX_SMALL_BYTES)
-        assert await are_bulk(way.put(NEAR, small), way.put(TROUBLED, large)) == [False, True]
-        assert await are_bulk(way.get(TROUBLED), way.get(TROUBLED)) == [False, True]
-        assert await are_bulk(way.get(NEAR), gets(64), gets(65)) == [False, False, True]
-        await way.put(TROUBLED, b"v")
-        assert await are_bulk(way.get(TROUBLED), way.get(TROUBLED)) == [True, False]
-
-    run(scenario())
+    world.network.call = record
+    small, large = bytes(MAX_SMALL_BYTES), bytes(2 * MAX_SMALL_BYTES)
+    assert await are_bulk(way.put(NEAR, small), way.put(TROUBLED, large)) == [False, True]
+    assert await are_bulk(way.get(TROUBLED), way.get(TROUBLED)) == [False, True]
+    assert await are_bulk(way.get(NEAR), gets(64), gets(65)) == [False, False, True]
+    await way.put(TROUBLED, b"v")
+    assert await are_bulk(way.get(TROUBLED), way.get(TROUBLED)) == [True, False]
 
 
-def test_a_full_window_admits_requests_in_order_until_their_deadlines():
-    async def scenario():
-        window, began = SendWindow(), now()
+@in_virtual_time
+async def test_a_full_window_admits_requests_in_order_until_their_deadlines():
+    window, began = SendWindow(), now()
 
-        async def send(size, timeout=10):
-            try:
-                async with window.sending(size, began + timeout):
-                    return await asyncio.sleep(1, round(now() - began))
-            except Unreachable as error:
-                return "sent" if error.was_sent else None
+    async def send(size, timeout=10):
+        try:
+            async with window.sending(size, began + timeout):
+                return await asyncio.sleep(1, round(now() - began))
+        except Unreachable as error:
+            return "sent" if error.was_sent else None
 
-        sends = send(WINDOW_BYTES - 1), send(1), send(1, timeout=0.5), send(2 * WINDOW_BYTES), send(1), send(1)
-        assert await asyncio.gather(*sends) == [0, 0, None, 1, 2, 2]
-
-    run(scenario())
+    sends = send(WINDOW_BYTES - 1), send(1), send(1, timeout=0.5), send(2 * WINDOW_BYTES), send(1), send(1)
+    assert await asyncio.gather(*sends) == [0, 0, None, 1, 2, 2]
 
 
 class TwoConnections(Dialer):
@@ -75,12 +71,10 @@ class TwoConnections(Dialer):
 @pytest.mark.parametrize(
     "wrap", [BorrowedDialer, lambda dialer: LocalDialer("ann", None, list, None, None, dialer)]
 )
-def test_the_dialers_of_a_gateway_keep_the_second_connection(wrap):
-    async def scenario():
-        dialer = wrap(TwoConnections())
-        assert await BulkDialer(dialer).call("a:1", "kv.write", b"", 1) == b"second"
-        assert await dialer.call("a:1", "kv.write", b"", 1) == b"first"
-        with pytest.raises(Unreachable, match="it is down"):
-            await BulkDialer(dialer).call("dead:1", "kv.write", b"", 1)
-
-    run(scenario())
+@in_virtual_time
+async def test_the_dialers_of_a_gateway_keep_the_second_connection(wrap):
+    dialer = wrap(TwoConnections())
+    assert await BulkDialer(dialer).call("a:1", "kv.write", b"", 1) == b"second"
+    assert await dialer.call("a:1", "kv.write", b"", 1) == b"first"
+    with pytest.raises(Unreachable, match="it is down"):
+        await BulkDialer(dialer).call("dead:1", "kv.write", b"", 1)

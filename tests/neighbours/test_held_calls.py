@@ -15,6 +15,7 @@ from shardkv.wire.rpc import held_calls
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import MAX_CONCURRENT_CALLS
 from shardkv.wire.security.secrets import Secrets
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
@@ -44,7 +45,8 @@ def stream_of(serve):
 
 
 @pytest.mark.parametrize("hold", [throttled, guarded])
-def test_held_calls_have_a_limit_of_their_own(hold, monkeypatch):
+@in_virtual_time
+async def test_held_calls_have_a_limit_of_their_own(hold, monkeypatch):
     monkeypatch.setattr(held_calls, "MAX_HELD_CALLS", 50)
     limit, begun = MAX_CONCURRENT_CALLS + 50, []
 
@@ -54,19 +56,16 @@ def test_held_calls_have_a_limit_of_their_own(hold, monkeypatch):
         await hold()
         return b""
 
-    async def scenario():
-        stream = stream_of(serve)
-        for _ in range(2):
-            begun.clear()
-            stream.data_received(b"".join(map(call, range(limit + 1))))
-            await asyncio.sleep(0.005)
-            assert len(begun) == MAX_CONCURRENT_CALLS
-            await asyncio.sleep(HOLD_SECONDS / 2)
-            assert len(begun) == limit
-            await asyncio.sleep(2 * HOLD_SECONDS)
-            assert len(begun) == limit + 1
-
-    run(scenario())
+    stream = stream_of(serve)
+    for _ in range(2):
+        begun.clear()
+        stream.data_received(b"".join(map(call, range(limit + 1))))
+        await asyncio.sleep(0.005)
+        assert len(begun) == MAX_CONCURRENT_CALLS
+        await asyncio.sleep(HOLD_SECONDS / 2)
+        assert len(begun) == limit
+        await asyncio.sleep(2 * HOLD_SECONDS)
+        assert len(begun) == limit + 1
 
 
 def test_a_handler_that_remembers_a_closed_connection_does_not_keep_its_stream():

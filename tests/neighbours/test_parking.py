@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.gateway import open_calls
 from shardkv.gateway.errors import CallFailed
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 
 LIMITS = open_calls.CallLimits(calls_per_connection=2, parked_bytes_per_connection=100, calls_per_owner=20)
 PER_CONNECTION, PER_OWNER = 22, 40  # The running and the parked calls together.
@@ -54,93 +54,81 @@ def ended(tasks):
     return {at: task.result() for at, task in enumerate(tasks) if task.done()}
 
 
-def test_a_call_is_parked_only_once_it_is_old_and_its_turn_is_needed():
-    async def scenario():
-        callers = Callers()
-        await asyncio.sleep(PAUSE)  # A call's age counts from its own start.
-        callers.start(3)
-        await asyncio.sleep(0.9 * LIMITS.park_seconds)
-        assert callers.executing == 2
-        await asyncio.sleep(0.3 * LIMITS.park_seconds)
-        assert callers.executing == 3
-        await asyncio.sleep(1)
-        assert callers.calls._parked.used == 1 and callers.calls._connections["a"].timer is None
-
-    run(scenario())
+@in_virtual_time
+async def test_a_call_is_parked_only_once_it_is_old_and_its_turn_is_needed():
+    callers = Callers()
+    await asyncio.sleep(PAUSE)  # A call's age counts from its own start.
+    callers.start(3)
+    await asyncio.sleep(0.9 * LIMITS.park_seconds)
+    assert callers.executing == 2
+    await asyncio.sleep(0.3 * LIMITS.park_seconds)
+    assert callers.executing == 3
+    await asyncio.sleep(1)
+    assert callers.calls._parked.used == 1 and callers.calls._connections["a"].timer is None
 
 
 @pytest.mark.parametrize(("size", "limit"), [(0, PER_CONNECTION), (49, 5), (50, 4), (1000, 3)])
-def test_a_full_connection_queues_new_calls_and_fails_none(size, limit):
-    async def scenario():
-        callers = Callers()
-        waiting = callers.start(limit - 1, PAUSE, size=size)
-        await asyncio.sleep(1)
-        assert await callers.outcome() == "ok"
-        waiting += callers.start(1, PAUSE, size=size)
-        await asyncio.sleep(PAUSE - 2)
-        assert await callers.outcome() == "queued" and not ended(waiting)
-        assert await callers.outcome(peer="b") == "ok"
-        waiting += callers.start(3 * limit, PAUSE, size=size)
-        assert set(await asyncio.gather(*waiting)) == {"ok"}
-
-    run(scenario())
+@in_virtual_time
+async def test_a_full_connection_queues_new_calls_and_fails_none(size, limit):
+    callers = Callers()
+    waiting = callers.start(limit - 1, PAUSE, size=size)
+    await asyncio.sleep(1)
+    assert await callers.outcome() == "ok"
+    waiting += callers.start(1, PAUSE, size=size)
+    await asyncio.sleep(PAUSE - 2)
+    assert await callers.outcome() == "queued" and not ended(waiting)
+    assert await callers.outcome(peer="b") == "ok"
+    waiting += callers.start(3 * limit, PAUSE, size=size)
+    assert set(await asyncio.gather(*waiting)) == {"ok"}
 
 
 @pytest.mark.parametrize("peers", [[""] * 10, "abcdefghij"], ids=["http", "grpc"])
-def test_a_full_user_has_only_its_new_calls_rejected(peers):
-    async def scenario():
-        callers, waiting = Callers(), []
-        for peer in peers:
-            waiting += callers.start(PER_OWNER // len(peers), PAUSE, peer=peer)
-            await asyncio.sleep(0.1)
-        assert callers.executing == PER_OWNER
-        await asyncio.sleep(PAUSE - 2)
-        assert await callers.outcome(peer="z", owner="bob") == "ok"
-        assert await callers.outcome(peer=peers[0] and "z") == "busy"
-        assert set(await asyncio.gather(*waiting)) == {"ok"}
-        assert await callers.outcome(peer=peers[0] and "z") == "ok"
-
-    run(scenario())
+@in_virtual_time
+async def test_a_full_user_has_only_its_new_calls_rejected(peers):
+    callers, waiting = Callers(), []
+    for peer in peers:
+        waiting += callers.start(PER_OWNER // len(peers), PAUSE, peer=peer)
+        await asyncio.sleep(0.1)
+    assert callers.executing == PER_OWNER
+    await asyncio.sleep(PAUSE - 2)
+    assert await callers.outcome(peer="z", owner="bob") == "ok"
+    assert await callers.outcome(peer=peers[0] and "z") == "busy"
+    assert set(await asyncio.gather(*waiting)) == {"ok"}
+    assert await callers.outcome(peer=peers[0] and "z") == "ok"
 
 
 @pytest.mark.parametrize(("seconds", "limit"), [(0.01, 2), (1.0, PER_CONNECTION)])
-def test_replies_that_are_not_read_keep_their_slots(seconds, limit):
-    async def scenario():
-        callers = Callers()
-        tasks = callers.start(limit, seconds, reply_seconds=FOREVER)
-        await asyncio.sleep(PAUSE)
-        assert await callers.outcome() == "queued" and not ended(tasks)
-
-    run(scenario())
+@in_virtual_time
+async def test_replies_that_are_not_read_keep_their_slots(seconds, limit):
+    callers = Callers()
+    tasks = callers.start(limit, seconds, reply_seconds=FOREVER)
+    await asyncio.sleep(PAUSE)
+    assert await callers.outcome() == "queued" and not ended(tasks)
 
 
-def test_every_slot_is_freed_once_however_its_call_ends():
-    async def scenario():
-        callers = Callers()
-        callers.calls.begin_stop()
-        await callers.calls.enter("a", "ann", is_stream=True)  # This keeps the connection.
-        for _ in range(2):
-            tasks = callers.start(PER_CONNECTION + 5, PAUSE, size=4)
-            await asyncio.sleep(1)
-            assert callers.executing == PER_CONNECTION
-            for at in (-1, PER_CONNECTION - 1, 0):  # These are queued, running and parked.
-                tasks.pop(at).cancel()
-            assert Counter(await asyncio.gather(*tasks)) == {"ok": PER_CONNECTION + 2}
-            await asyncio.sleep(1)
-            assert callers.calls._calls.used == callers.calls._parked.used == 0
-            assert callers.calls._connections["a"].parked_bytes == 0
-
-    run(scenario())
+@in_virtual_time
+async def test_every_slot_is_freed_once_however_its_call_ends():
+    callers = Callers()
+    callers.calls.begin_stop()
+    await callers.calls.enter("a", "ann", is_stream=True)  # This keeps the connection.
+    for _ in range(2):
+        tasks = callers.start(PER_CONNECTION + 5, PAUSE, size=4)
+        await asyncio.sleep(1)
+        assert callers.executing == PER_CONNECTION
+        for at in (-1, PER_CONNECTION - 1, 0):  # These are queued, running and parked.
+            tasks.pop(at).cancel()
+        assert Counter(await asyncio.gather(*tasks)) == {"ok": PER_CONNECTION + 2}
+        await asyncio.sleep(1)
+        assert callers.calls._calls.used == callers.calls._parked.used == 0
+        assert callers.calls._connections["a"].parked_bytes == 0
 
 
-def test_a_process_that_stops_waits_for_its_parked_calls():
-    async def scenario():
-        callers = Callers()
-        callers.start(1, 2.0)
-        await asyncio.gather(*callers.start(2, 0.5))
-        await asyncio.sleep(0.5)
-        assert callers.calls._calls.used == callers.calls.idle_seconds == 0
-        await asyncio.sleep(2)
-        assert 1 < callers.calls.idle_seconds < 1.1
-
-    run(scenario())
+@in_virtual_time
+async def test_a_process_that_stops_waits_for_its_parked_calls():
+    callers = Callers()
+    callers.start(1, 2.0)
+    await asyncio.gather(*callers.start(2, 0.5))
+    await asyncio.sleep(0.5)
+    assert callers.calls._calls.used == callers.calls.idle_seconds == 0
+    await asyncio.sleep(2)
+    assert 1 < callers.calls.idle_seconds < 1.1

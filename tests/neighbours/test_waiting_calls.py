@@ -15,6 +15,7 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.gateway.grpc_world import failure, lock_keys
 from tests.neighbours.ways import Grpc
 from tests.neighbours.world import DOOMED, FAR, NEAR, TROUBLED, make_world, now
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 
 pytestmark = pytest.mark.costly
@@ -44,94 +45,82 @@ class Outage:
 
 
 @pytest.mark.parametrize(("count", "recovery_seconds"), [(1, 0.1), (10, 0.3), (500, 0.3)])
-def test_waiting_calls_share_their_retries_and_all_follow_the_first_success(count, recovery_seconds):
-    async def scenario():
-        outage = await Outage().begin()
-        calls = outage.start(count)
-        await asyncio.sleep(30)
-        outage.attempts = 0
-        await asyncio.sleep(10)
-        assert 150 < outage.attempts < 300
-        outage.end()
-        await asyncio.wait_for(asyncio.gather(*calls), recovery_seconds)
-        assert not outage.way.service._dispatcher.pacer._sleepers
-
-    run(scenario())
+@in_virtual_time
+async def test_waiting_calls_share_their_retries_and_all_follow_the_first_success(count, recovery_seconds):
+    outage = await Outage().begin()
+    calls = outage.start(count)
+    await asyncio.sleep(30)
+    outage.attempts = 0
+    await asyncio.sleep(10)
+    assert 150 < outage.attempts < 300
+    outage.end()
+    await asyncio.wait_for(asyncio.gather(*calls), recovery_seconds)
+    assert not outage.way.service._dispatcher.pacer._sleepers
 
 
-def test_a_call_that_joins_an_outage_makes_few_attempts():
-    async def scenario():
-        outage, calls = await Outage().begin(), []
-        for _ in range(300):
-            calls += outage.start(1, "Put", seconds=10.0)
-            await asyncio.sleep(1 / 150)
-        await asyncio.gather(*calls, return_exceptions=True)
-        assert outage.attempts < 7 * len(calls)
-
-    run(scenario())
+@in_virtual_time
+async def test_a_call_that_joins_an_outage_makes_few_attempts():
+    outage, calls = await Outage().begin(), []
+    for _ in range(300):
+        calls += outage.start(1, "Put", seconds=10.0)
+        await asyncio.sleep(1 / 150)
+    await asyncio.gather(*calls, return_exceptions=True)
+    assert outage.attempts < 7 * len(calls)
 
 
 @pytest.mark.parametrize("seconds", [0.02, 0.3, 1.0, 2.0, 4.0])
 @pytest.mark.parametrize("count", [3, 30, 100])
-def test_calls_end_soon_after_an_outage_of_any_length(count, seconds):
-    async def scenario():
-        outage = await Outage().begin()
-        calls = outage.start(count)
-        await asyncio.sleep(seconds)
-        outage.end()
-        await asyncio.wait_for(asyncio.gather(*calls), 0.3)
-
-    run(scenario())
+@in_virtual_time
+async def test_calls_end_soon_after_an_outage_of_any_length(count, seconds):
+    outage = await Outage().begin()
+    calls = outage.start(count)
+    await asyncio.sleep(seconds)
+    outage.end()
+    await asyncio.wait_for(asyncio.gather(*calls), 0.3)
 
 
-def test_a_brief_lock_is_not_waited_for_longer_because_others_wait_in_its_group():
-    async def scenario():
-        world = await make_world()
-        way = Grpc(world)
-        await lock_keys(world, TROUBLED, DOOMED)
-        world.kill(world.of(3)[0])
-        crowd = asyncio.gather(*(way.get(TROUBLED) for _ in range(50)))
-        await asyncio.sleep(0.5)
-        writer = world.clerk()
-        await writer.atomic().put(NEAR, "old").put(FAR, "old").commit()
-        world.network.slow["g2-1:1", writer._core._dialer._address] = 0.1
-        commit = asyncio.create_task(writer.atomic().put(NEAR, "new").put(FAR, "new").commit())
-        await asyncio.sleep(0.02)
-        began = now()
-        await way.get(NEAR)
-        assert 0.05 < now() - began < 0.3
-        await cancel_and_wait(crowd, commit)
-
-    run(scenario())
+@in_virtual_time
+async def test_a_brief_lock_is_not_waited_for_longer_because_others_wait_in_its_group():
+    world = await make_world()
+    way = Grpc(world)
+    await lock_keys(world, TROUBLED, DOOMED)
+    world.kill(world.of(3)[0])
+    crowd = asyncio.gather(*(way.get(TROUBLED) for _ in range(50)))
+    await asyncio.sleep(0.5)
+    writer = world.clerk()
+    await writer.atomic().put(NEAR, "old").put(FAR, "old").commit()
+    world.network.slow["g2-1:1", writer._core._dialer._address] = 0.1
+    commit = asyncio.create_task(writer.atomic().put(NEAR, "new").put(FAR, "new").commit())
+    await asyncio.sleep(0.02)
+    began = now()
+    await way.get(NEAR)
+    assert 0.05 < now() - began < 0.3
+    await cancel_and_wait(crowd, commit)
 
 
 @pytest.mark.parametrize("returns", [False, True])
-def test_each_of_many_calls_tries_until_shortly_before_its_deadline(returns):
-    async def scenario():
-        outage = await Outage().begin()
-        calls, deadline = outage.start(100, "Put", seconds=10.0), now() + 10
-        await asyncio.sleep(9.6)
-        assert not any(call.done() for call in calls)
-        if returns:
-            outage.end()
-            await asyncio.gather(*calls)
-        else:
-            assert {await failure(call) for call in calls} == {("UNAVAILABLE", "not-reachable")}
-        assert now() < deadline - 0.15
-
-    run(scenario())
+@in_virtual_time
+async def test_each_of_many_calls_tries_until_shortly_before_its_deadline(returns):
+    outage = await Outage().begin()
+    calls, deadline = outage.start(100, "Put", seconds=10.0), now() + 10
+    await asyncio.sleep(9.6)
+    assert not any(call.done() for call in calls)
+    if returns:
+        outage.end()
+        await asyncio.gather(*calls)
+    else:
+        assert {await failure(call) for call in calls} == {("UNAVAILABLE", "not-reachable")}
+    assert now() < deadline - 0.15
 
 
-def test_many_waiting_calls_fail_before_their_process_has_stopped():
-    async def scenario():
-        outage = await Outage().begin()
-        calls = outage.start(300)
-        await asyncio.sleep(20)
-        outage.way.front.interceptor.calls.begin_stop()
-        async with asyncio.timeout(LIMITS.call_grace_seconds + 0.5):
-            assert {await failure(call) for call in calls} == {("UNAVAILABLE", "not-reachable")}
-
-    run(scenario())
+@in_virtual_time
+async def test_many_waiting_calls_fail_before_their_process_has_stopped():
+    outage = await Outage().begin()
+    calls = outage.start(300)
+    await asyncio.sleep(20)
+    outage.way.front.interceptor.calls.begin_stop()
+    async with asyncio.timeout(LIMITS.call_grace_seconds + 0.5):
+        assert {await failure(call) for call in calls} == {("UNAVAILABLE", "not-reachable")}
 
 
 def test_a_pause_fails_no_call_of_a_burst_beyond_the_limit(monkeypatch):
@@ -150,33 +139,29 @@ def test_a_pause_fails_no_call_of_a_burst_beyond_the_limit(monkeypatch):
     run(scenario())
 
 
-def test_healthy_calls_pass_while_40_calls_a_second_go_to_a_dead_group_for_a_minute():
-    async def scenario():
-        outage, calls = await Outage().begin(), []
-        outage.world.kill(outage.world.of(3)[0])
-        for _ in range(60):
-            calls += outage.start(40, "Put", seconds=120.0)
-            await asyncio.wait_for(outage.way.get(NEAR), 0.1)
-            await asyncio.sleep(1)
-        assert not any(call.done() for call in calls)
-        await cancel_and_wait(*calls)
-
-    run(scenario())
+@in_virtual_time
+async def test_healthy_calls_pass_while_40_calls_a_second_go_to_a_dead_group_for_a_minute():
+    outage, calls = await Outage().begin(), []
+    outage.world.kill(outage.world.of(3)[0])
+    for _ in range(60):
+        calls += outage.start(40, "Put", seconds=120.0)
+        await asyncio.wait_for(outage.way.get(NEAR), 0.1)
+        await asyncio.sleep(1)
+    assert not any(call.done() for call in calls)
+    await cancel_and_wait(*calls)
 
 
-def test_a_call_that_makes_progress_yields_between_its_rounds_and_outlasts_a_partition():
-    async def scenario():
-        dispatcher = Grpc(await make_world()).service._dispatcher
-        execution = _Execution(dispatcher, Call.begin(Principal(), 10), STALE_READ, WriteIdentity(b"", 0))
-        events = []
+@in_virtual_time
+async def test_a_call_that_makes_progress_yields_between_its_rounds_and_outlasts_a_partition():
+    dispatcher = Grpc(await make_world()).service._dispatcher
+    execution = _Execution(dispatcher, Call.begin(Principal(), 10), STALE_READ, WriteIdentity(b"", 0))
+    events = []
 
-        async def serve_one(target, frame):
-            frame.operations[0].is_done = True
-            events.append("round")
-            asyncio.get_running_loop().call_soon(events.append, "others")
+    async def serve_one(target, frame):
+        frame.operations[0].is_done = True
+        events.append("round")
+        asyncio.get_running_loop().call_soon(events.append, "others")
 
-        execution._send, execution._is_probably_partitioned = serve_one, lambda: True
-        await execution.run([KeyOperation(GET, FAR), KeyOperation(GET, FAR)])
-        assert events == ["round", "others", "round"]
-
-    run(scenario())
+    execution._send, execution._is_probably_partitioned = serve_one, lambda: True
+    await execution.run([KeyOperation(GET, FAR), KeyOperation(GET, FAR)])
+    assert events == ["round", "others", "round"]

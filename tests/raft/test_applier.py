@@ -9,8 +9,9 @@ from shardkv.raft.applier import Applier, ApplyCost
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.replica import Replica
 from shardkv.wire.util.time_slice import SLICE_MS
+from tests.helpers.runners import on_a_real_loop
 from tests.raft.held_entries import hold_next_entries
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.raft.group import RaftWorld, in_world
 
 
@@ -140,32 +141,28 @@ def test_entries_that_need_no_preparation_are_applied_at_once_without_reading_th
     ("cost_ms", "at_once"),
     [(0, 20), (1, SLICE_MS), (SLICE_MS - 1, 2), (SLICE_MS, 1), pytest.param(-1, 1, id="clock set back")],
 )
-def test_slow_entries_yield_to_the_event_loop_after_one_slice_of_time(cost_ms: int, at_once: int) -> None:
-    async def scenario() -> None:
-        driver = Driver(cost_ms)
-        driver.applier.prepare = lambda entries: (1, None)
-        driver.deliver(20)
-        assert len(driver.batches) == at_once and driver.is_blocked == (at_once < 20)
-        await asyncio.sleep(0.01)
-        assert driver.batches == [[index] for index in range(1, 21)] and not driver.is_blocked
-
-    run(scenario())
+@in_virtual_time
+async def test_slow_entries_yield_to_the_event_loop_after_one_slice_of_time(cost_ms: int, at_once: int) -> None:
+    driver = Driver(cost_ms)
+    driver.applier.prepare = lambda entries: (1, None)
+    driver.deliver(20)
+    assert len(driver.batches) == at_once and driver.is_blocked == (at_once < 20)
+    await asyncio.sleep(0.01)
+    assert driver.batches == [[index] for index in range(1, 21)] and not driver.is_blocked
 
 
 @pytest.mark.parametrize(
     ("cost_ms", "lengths"), [(0, [6]), (4, [6]), (4.5, [5, 1]), (12, [2] * 3), (500, [1] * 6)]
 )
-def test_a_run_is_limited_by_the_cpu_time_of_the_earlier_ones(cost_ms, lengths, monkeypatch) -> None:
-    async def scenario() -> None:
-        driver = Driver(cost_ms)
-        monkeypatch.setattr("time.thread_time", lambda: driver._now_ms / 1000)
-        entries = [Entry(index, 1, EntryKind.COMMAND, b"data") for index in range(1, 9)]
-        driver.applier.add(entries[:2])
-        driver.applier.add(entries[2:])
-        await asyncio.sleep(0.01)
-        assert [len(batch) for batch in driver.batches] == [2, *lengths]
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_run_is_limited_by_the_cpu_time_of_the_earlier_ones(cost_ms, lengths, monkeypatch) -> None:
+    driver = Driver(cost_ms)
+    monkeypatch.setattr("time.thread_time", lambda: driver._now_ms / 1000)
+    entries = [Entry(index, 1, EntryKind.COMMAND, b"data") for index in range(1, 9)]
+    driver.applier.add(entries[:2])
+    driver.applier.add(entries[2:])
+    await asyncio.sleep(0.01)
+    assert [len(batch) for batch in driver.batches] == [2, *lengths]
 
 
 @pytest.mark.parametrize(("size", "is_measured"), [(9, False), (11, True)])
@@ -196,19 +193,19 @@ def test_the_cost_of_applying_follows_the_recent_runs() -> None:
         (4, [1], []),
     ],
 )
-def test_each_batch_is_prepared_once_unless_a_snapshot_overtakes_it(snapshot_index, prepared, batches) -> None:
-    async def scenario() -> None:
-        driver, first_indexes = Driver(), []
+@in_virtual_time
+async def test_each_batch_is_prepared_once_unless_a_snapshot_overtakes_it(
+    snapshot_index, prepared, batches
+) -> None:
+    driver, first_indexes = Driver(), []
 
-        def prepare(entries):
-            first_indexes.append(entries[0].index)
-            return min(2, len(entries)), asyncio.ensure_future(asyncio.sleep(1.0))
+    def prepare(entries):
+        first_indexes.append(entries[0].index)
+        return min(2, len(entries)), asyncio.ensure_future(asyncio.sleep(1.0))
 
-        driver.applier.prepare = prepare
-        driver.deliver(4)
-        if snapshot_index is not None:
-            driver.applier.skip_through(snapshot_index)
-        await asyncio.sleep(5.0)
-        assert (first_indexes, driver.batches) == (prepared, batches) and not driver.is_blocked
-
-    run(scenario())
+    driver.applier.prepare = prepare
+    driver.deliver(4)
+    if snapshot_index is not None:
+        driver.applier.skip_through(snapshot_index)
+    await asyncio.sleep(5.0)
+    assert (first_indexes, driver.batches) == (prepared, batches) and not driver.is_blocked

@@ -26,6 +26,7 @@ from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES, STALLED_CLIENT_SECONDS
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.wire.cable import Cable, End
 from tests.wire.untracked import untracked_stream
@@ -80,15 +81,15 @@ async def two_peers(*secrets: str) -> AsyncIterator[tuple[Peer, Peer]]:
 
 
 @pytest.mark.parametrize("secrets", [(), ("a secret",)], ids=["plain", "sealed"])
-def test_a_large_batch_is_reported_while_it_arrives_and_keeps_its_stream(secrets: tuple[str, ...]) -> None:
-    async def scenario() -> None:
-        async with two_peers(*secrets) as (leader, follower):
-            leader.send(LARGE)
-            await asyncio.sleep(11.0)
-            assert len(follower.arriving) > 20 and set(follower.arriving) == {(1, TERM)}
-            assert follower.messages[-1] == LARGE and not leader.breaks
-
-    run(scenario())
+@in_virtual_time
+async def test_a_large_batch_is_reported_while_it_arrives_and_keeps_its_stream(
+    secrets: tuple[str, ...],
+) -> None:
+    async with two_peers(*secrets) as (leader, follower):
+        leader.send(LARGE)
+        await asyncio.sleep(11.0)
+        assert len(follower.arriving) > 20 and set(follower.arriving) == {(1, TERM)}
+        assert follower.messages[-1] == LARGE and not leader.breaks
 
 
 def test_only_messages_that_need_no_order_overtake_and_only_soon_after_a_receipt() -> None:
@@ -110,30 +111,26 @@ def test_only_messages_that_need_no_order_overtake_and_only_soon_after_a_receipt
     run(scenario())
 
 
-def test_an_obsolete_batch_is_discarded_and_the_next_stream_is_announced_again() -> None:
-    async def scenario() -> None:
-        async with two_peers() as (leader, follower):
-            follower.wants_batch = False
-            for attempt in (1, 2):
-                leader.send(LARGE)
-                await asyncio.sleep(2.0)
-                assert len(leader.breaks) == len(follower.arriving) == attempt
-            assert LARGE not in follower.messages
-
-    run(scenario())
+@in_virtual_time
+async def test_an_obsolete_batch_is_discarded_and_the_next_stream_is_announced_again() -> None:
+    async with two_peers() as (leader, follower):
+        follower.wants_batch = False
+        for attempt in (1, 2):
+            leader.send(LARGE)
+            await asyncio.sleep(2.0)
+            assert len(leader.breaks) == len(follower.arriving) == attempt
+        assert LARGE not in follower.messages
 
 
 @pytest.mark.parametrize("seconds", [5.0, STALLED_CLIENT_SECONDS + 30])
-def test_a_call_and_its_reply_may_each_take_longer_than_any_keepalive_timeout(seconds: float) -> None:
-    async def scenario() -> None:
-        cable, payload = Cable(), bytes(int(seconds * 100_000))
-        cable.bytes_per_second = 100_000
-        asyncio.get_running_loop().create_connection = cable.dial
-        connection = Connection("127.0.0.1:1", lambda: "c", lambda: None)
-        assert await connection.call("echo", payload, 3 * seconds) == payload
-        await connection.close()
-
-    run(scenario())
+@in_virtual_time
+async def test_a_call_and_its_reply_may_each_take_longer_than_any_keepalive_timeout(seconds: float) -> None:
+    cable, payload = Cable(), bytes(int(seconds * 100_000))
+    cable.bytes_per_second = 100_000
+    asyncio.get_running_loop().create_connection = cable.dial
+    connection = Connection("127.0.0.1:1", lambda: "c", lambda: None)
+    assert await connection.call("echo", payload, 3 * seconds) == payload
+    await connection.close()
 
 
 def append_in_a_batch_of(size: int) -> AppendEntries:
@@ -161,30 +158,26 @@ def test_the_first_large_batch_of_each_login_is_announced(size: int, announcemen
     run(scenario())
 
 
-def test_a_message_takes_the_usual_stream_if_the_bypass_has_closed() -> None:
-    async def scenario() -> None:
-        async with two_peers() as (leader, follower):
-            follower.send(RECEIPT)
-            await asyncio.sleep(0.1)
-            await follower.transport.close()  # This closes only the stream that the follower has dialled.
-            await asyncio.sleep(0.1)
-            leader.send(HEARTBEAT)
-            await asyncio.sleep(0.1)
-            assert leader.messages == [RECEIPT] and follower.messages == [HEARTBEAT]
-
-    run(scenario())
+@in_virtual_time
+async def test_a_message_takes_the_usual_stream_if_the_bypass_has_closed() -> None:
+    async with two_peers() as (leader, follower):
+        follower.send(RECEIPT)
+        await asyncio.sleep(0.1)
+        await follower.transport.close()  # This closes only the stream that the follower has dialled.
+        await asyncio.sleep(0.1)
+        leader.send(HEARTBEAT)
+        await asyncio.sleep(0.1)
+        assert leader.messages == [RECEIPT] and follower.messages == [HEARTBEAT]
 
 
-def test_a_large_message_of_another_method_is_neither_reported_nor_discarded() -> None:
-    async def scenario() -> None:
-        async with two_peers() as (_, follower):
-            follower.wants_batch = False
-            stream = untracked_stream(Authenticator(Member("c", 1, 2)), None, None)
-            follower.transport.unpack(encode_batch("c", 1, "", [Envelope(1, 2, TERM, HEARTBEAT)]), stream)
-            assert stream.on_arriving("other") and not follower.arriving
-            assert not stream.on_arriving(RAFT_METHOD) and follower.arriving == [(1, TERM)]
-
-    run(scenario())
+@in_virtual_time
+async def test_a_large_message_of_another_method_is_neither_reported_nor_discarded() -> None:
+    async with two_peers() as (_, follower):
+        follower.wants_batch = False
+        stream = untracked_stream(Authenticator(Member("c", 1, 2)), None, None)
+        follower.transport.unpack(encode_batch("c", 1, "", [Envelope(1, 2, TERM, HEARTBEAT)]), stream)
+        assert stream.on_arriving("other") and not follower.arriving
+        assert not stream.on_arriving(RAFT_METHOD) and follower.arriving == [(1, TERM)]
 
 
 # ---- The rules, without a transport

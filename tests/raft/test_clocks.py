@@ -92,72 +92,66 @@ def test_a_session_clock_survives_its_encoding() -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", cases([900_000, -660_000, YEAR_MS, -YEAR_MS], fast=2))
-def test_one_wrong_wall_clock_rejects_no_write_and_is_reported(wrong_ms: int) -> None:
+@in_world(controllers=3, session_ttl_ms=4000)
+async def test_one_wrong_wall_clock_rejects_no_write_and_is_reported(world: World, *, wrong_ms: int) -> None:
     """A controller, leader or follower has a wrong clock, temporarily or permanently. Then the shards
     migrate.
     """
-
-    @in_world(controllers=3, session_ttl_ms=4000)
-    async def scenario(world: World) -> None:
-        for process in world.processes.values():
-            process.skew_ms = 0
-        old = world.clerk()
-        await old.append("k", "1")
-        count = 1
-        leader, controller = await world.leader(1), await world.leader(0)
-        follower = next(process for process in world.of(1) if process is not leader)
-        for process in (leader, follower, controller):
-            process.skew_ms += wrong_ms
-            for clerk in (old, world.clerk()):
-                count += 1
-                await clerk.append("k", f"{count}")
-            named = [line for line in problems(await world.overview()) if "wall clock" in line]
-            assert len(named) == 1 and process.address in named[0]
-            if process is not leader:
-                process.skew_ms -= wrong_ms
-                continue
-            await world.restart(process)  # Another replica leads, and this one's timestamps stay in the log.
+    for process in world.processes.values():
+        process.skew_ms = 0
+    old = world.clerk()
+    await old.append("k", "1")
+    count = 1
+    leader, controller = await world.leader(1), await world.leader(0)
+    follower = next(process for process in world.of(1) if process is not leader)
+    for process in (leader, follower, controller):
+        process.skew_ms += wrong_ms
+        for clerk in (old, world.clerk()):
+            count += 1
+            await clerk.append("k", f"{count}")
+        named = [line for line in problems(await world.overview()) if "wall clock" in line]
+        assert len(named) == 1 and process.address in named[0]
+        if process is not leader:
             process.skew_ms -= wrong_ms
-        leader.skew_ms += wrong_ms  # This skew is permanent.
-        for gid in (2, 1):
-            for shard in (await world.config()).by_id:
-                if (await world.config()).by_id[shard].gid != gid:
-                    await world.move(shard, gid)
-            await world.settle()
-            for clerk in (old, world.clerk()):
-                count += 1
-                await clerk.append("k", f"{count}")
-        assert await old.get("k") == b"".join(b"%d" % n for n in range(1, count + 1))
-
-    scenario()
+            continue
+        await world.restart(process)  # Another replica leads, and this one's timestamps stay in the log.
+        process.skew_ms -= wrong_ms
+    leader.skew_ms += wrong_ms  # This skew is permanent.
+    for gid in (2, 1):
+        for shard in (await world.config()).by_id:
+            if (await world.config()).by_id[shard].gid != gid:
+                await world.move(shard, gid)
+        await world.settle()
+        for clerk in (old, world.clerk()):
+            count += 1
+            await clerk.append("k", f"{count}")
+    assert await old.get("k") == b"".join(b"%d" % n for n in range(1, count + 1))
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", cases([YEAR_MS, -YEAR_MS], fast=1))
-def test_a_group_whose_first_clock_was_wrong_serves_and_migrates_shards(wrong_ms: int) -> None:
+@in_world(groups=(1,), session_ttl_ms=4000)
+async def test_a_group_whose_first_clock_was_wrong_serves_and_migrates_shards(
+    world: World, *, wrong_ms: int
+) -> None:
     """The group's time stays a year off forever, which disturbs no other group."""
-
-    @in_world(groups=(1,), session_ttl_ms=4000)
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        await clerk.append("k", "1")
-        addresses = {n: f"g2-{n}:1" for n in (1, 2, 3)}
-        for n in addresses:
-            process = world._add(2, n, addresses)
-            process.skew_ms = wrong_ms
-            await world.start(process)
-        await world.controller.admin(
-            pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=2, addresses=list(addresses.values()))])), 60.0
-        )
+    clerk = world.clerk()
+    await clerk.append("k", "1")
+    addresses = {n: f"g2-{n}:1" for n in (1, 2, 3)}
+    for n in addresses:
+        process = world._add(2, n, addresses)
+        process.skew_ms = wrong_ms
+        await world.start(process)
+    await world.controller.admin(
+        pb.AdminRequest(join=pb.Join(groups=[pb.Group(gid=2, addresses=list(addresses.values()))])), 60.0
+    )
+    await world.settle()
+    for turn, gid in enumerate((2, 1, 2), 2):
+        shard = (await world.config()).lookup(b"k")
+        if shard.gid != gid:
+            await world.move(shard.id, gid)
+        await clerk.append("k", f"{turn}")  # The shard is migrating, or has just arrived.
         await world.settle()
-        for turn, gid in enumerate((2, 1, 2), 2):
-            shard = (await world.config()).lookup(b"k")
-            if shard.gid != gid:
-                await world.move(shard.id, gid)
-            await clerk.append("k", f"{turn}")  # The shard is migrating, or has just arrived.
-            await world.settle()
-        assert await clerk.get("k") == b"1234"
-        assert await world.clerk().get("k") == b"1234"
-        await world.clerk().append("k", "5")
-
-    scenario()
+    assert await clerk.get("k") == b"1234"
+    assert await world.clerk().get("k") == b"1234"
+    await world.clerk().append("k", "5")

@@ -317,25 +317,21 @@ def test_a_transfer_waits_until_the_other_replica_has_the_whole_log() -> None:
     assert any(isinstance(envelope.message, TimeoutNow) for envelope in raft.work())
 
 
-def test_reads_that_wait_for_the_local_log_are_bounded() -> None:
+@in_world(3, core=Options(max_waiting_reads=5))
+async def test_reads_that_wait_for_the_local_log_are_bounded(world: RaftWorld) -> None:
     """A follower gets its read index, but its disk is stalled, so it never applies that far."""
-
-    @in_world(3, core=Options(max_waiting_reads=5))
-    async def scenario(world: RaftWorld) -> None:
-        leader = await world.propose("first")
-        node = next(node for node in world.ids if node != leader)
-        world.disks[node].faults.hang = True
-        await world.propose("second")
-        reads = []
-        for _ in range(20):
-            reads.append(asyncio.ensure_future(world.replicas[node].read_barrier()))
-            await asyncio.sleep(0.02)
-        refused = [read for read in reads if read.done() and isinstance(read.exception(), Busy)]
-        assert len(refused) == 15
-        world.disks[node].faults.hang = False
-        await asyncio.gather(*(read for read in reads if read not in refused))
-
-    scenario()
+    leader = await world.propose("first")
+    node = next(node for node in world.ids if node != leader)
+    world.disks[node].faults.hang = True
+    await world.propose("second")
+    reads = []
+    for _ in range(20):
+        reads.append(asyncio.ensure_future(world.replicas[node].read_barrier()))
+        await asyncio.sleep(0.02)
+    refused = [read for read in reads if read.done() and isinstance(read.exception(), Busy)]
+    assert len(refused) == 15
+    world.disks[node].faults.hang = False
+    await asyncio.gather(*(read for read in reads if read not in refused))
 
 
 def test_a_probe_is_resent_only_when_a_later_heartbeat_shows_that_it_was_lost():

@@ -26,6 +26,7 @@ from tests.sim import loop
 from tests.sim.checks.durability import recover
 from tests.sim.checks.raft_files import segment_names
 from tests.sim.environment.disk import SimDisk, last_batch
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 def entry(index: int, term: int = 1, size: int = 40) -> Entry:
@@ -228,20 +229,18 @@ def test_stored_data_cannot_make_a_recovery_long(tmp_path: Path, monkeypatch: py
     assert sum(read) < 2 * len(whole)
 
 
-def test_a_failed_write_is_not_tried_again() -> None:
-    async def main() -> None:
-        disk = SimDisk(Random(1))
-        wal, _ = await open_wal(disk.open(), Random(1))
-        await wal.append(None, [entry(1)])
-        disk.faults.failing = True
-        with pytest.raises(OSError, match="simulated"):
-            await wal.append(None, [entry(2)])
-        disk.faults.failing = False
-        disk.crash()
-        _, recovered = await open_wal(disk.open(), Random(1))
-        assert recovered.entries in ([entry(1)], [entry(1), entry(2)])
-
-    loop.run(main())
+@in_virtual_time
+async def test_a_failed_write_is_not_tried_again() -> None:
+    disk = SimDisk(Random(1))
+    wal, _ = await open_wal(disk.open(), Random(1))
+    await wal.append(None, [entry(1)])
+    disk.faults.failing = True
+    with pytest.raises(OSError, match="simulated"):
+        await wal.append(None, [entry(2)])
+    disk.faults.failing = False
+    disk.crash()
+    _, recovered = await open_wal(disk.open(), Random(1))
+    assert recovered.entries in ([entry(1)], [entry(1), entry(2)])
 
 
 def test_a_directory_has_one_user(tmp_path: Path) -> None:

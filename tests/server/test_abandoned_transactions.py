@@ -20,6 +20,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from tests.server.resolving_leader import Leader, prepared_in_two_shards
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.state.moving_group import CLOSE_RIGHT, MIGRATE_RIGHT, SPLIT
 
@@ -297,30 +298,28 @@ def test_another_group_may_query_statuses_but_not_decide(action: ResolveAction |
 @pytest.mark.parametrize(
     ("controllers_reply", "reason"), [(True, "group 2"), (False, "the other groups are being queried")]
 )
-def test_the_status_of_a_stuck_transaction_always_has_a_reason(controllers_reply: bool, reason: str) -> None:
-    async def scenario() -> None:
-        leader = Leader()
-        if not controllers_reply:
-            leader.query = lambda *_: asyncio.Future()
-        leader.prepare(1, b"a", b"z")
-        leader.transactions.on_state_change()
-        await asyncio.sleep(transaction_recovery.OPTIONS.stuck_seconds + 1)
-        assert reason in leader.transactions.stuck().why
-        await leader.transactions.stop()
+@in_virtual_time
+async def test_the_status_of_a_stuck_transaction_always_has_a_reason(
+    controllers_reply: bool, reason: str
+) -> None:
+    leader = Leader()
+    if not controllers_reply:
+        leader.query = lambda *_: asyncio.Future()
+    leader.prepare(1, b"a", b"z")
+    leader.transactions.on_state_change()
+    await asyncio.sleep(transaction_recovery.OPTIONS.stuck_seconds + 1)
+    assert reason in leader.transactions.stuck().why
+    await leader.transactions.stop()
 
-    run(scenario())
 
-
-def test_a_transaction_is_not_resolved_while_its_parts_are_arriving() -> None:
-    async def scenario() -> None:
-        leader = Leader()
-        leader.prepare(1, b"a", b"b")
-        leader.transactions._is_arriving = lambda session, number: asyncio.get_running_loop().time() < 2
-        leader.transactions.on_state_change()
-        await asyncio.sleep(1.9)
-        assert not leader.transactions.decided and await leader.work(0.5) == set()
-
-    run(scenario())
+@in_virtual_time
+async def test_a_transaction_is_not_resolved_while_its_parts_are_arriving() -> None:
+    leader = Leader()
+    leader.prepare(1, b"a", b"b")
+    leader.transactions._is_arriving = lambda session, number: asyncio.get_running_loop().time() < 2
+    leader.transactions.on_state_change()
+    await asyncio.sleep(1.9)
+    assert not leader.transactions.decided and await leader.work(0.5) == set()
 
 
 @pytest.mark.parametrize(("scans_after_timeout", "locked"), [(-0.5, {b"a"}), (0.5, set())])

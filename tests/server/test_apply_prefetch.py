@@ -27,9 +27,11 @@ from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.transactions import MAX_RANGE_PAIRS, MAX_RANGES_BYTES, Body, ParticipantList, Prepare
 from shardkv.wire.kv.ttl import pack_ttl, pack_with_ttl
 from shardkv.wire.util.time_slice import SLICE_MS
+from tests.helpers.runners import on_a_real_loop
 from tests.server.slow_cache import SLOW, Cache, attach_cache
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import CREATED, entry, learn, member
 
 ENTRIES = 60
@@ -93,37 +95,33 @@ def random_entry(rng, index, level):
 @pytest.mark.costly
 @pytest.mark.parametrize("read_seconds", [0.0, 0.001], ids=["idle", "active"])
 @pytest.mark.parametrize("level", [0, 1, LEVEL])
-def test_no_entry_makes_a_prefetch_fail_or_change_a_result(level, read_seconds):
-    async def scenario():
-        rng, cache = Random(level), Cache(read_seconds)
-        machine, plain = new_machine(level), new_machine(level)
-        machine.engine.prefetcher, machine.now_ms = Prefetcher(cache, lambda: cache.now), count().__next__
-        entries = [random_entry(rng, index, level) for index in range(3, 3 + ENTRIES)]
-        while entries:
-            ready, loading = prefetch_entries(machine, entries[: rng.randint(1, 5)])
-            if loading is not None:
-                await loading
-            assert machine.apply(entries[:ready]) == plain.apply(entries[:ready]) != []
-            entries = entries[ready:]
-        assert machine.engine.dump() == plain.engine.dump() and bool(cache.loads) == bool(read_seconds)
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_no_entry_makes_a_prefetch_fail_or_change_a_result(level, read_seconds):
+    rng, cache = Random(level), Cache(read_seconds)
+    machine, plain = new_machine(level), new_machine(level)
+    machine.engine.prefetcher, machine.now_ms = Prefetcher(cache, lambda: cache.now), count().__next__
+    entries = [random_entry(rng, index, level) for index in range(3, 3 + ENTRIES)]
+    while entries:
+        ready, loading = prefetch_entries(machine, entries[: rng.randint(1, 5)])
+        if loading is not None:
+            await loading
+        assert machine.apply(entries[:ready]) == plain.apply(entries[:ready]) != []
+        entries = entries[ready:]
+    assert machine.engine.dump() == plain.engine.dump() and bool(cache.loads) == bool(read_seconds)
 
 
-def test_a_frame_waits_only_for_the_ranges_that_its_work_budget_lets_it_read():
-    async def scenario():
-        machine, keys = new_machine(), [b"k%04d" % number for number in range(frames.MAX_OPERATIONS)]
-        machine.now_ms, kinds = count().__next__, bytes([frames.DELETE_RANGE]) * len(keys)
-        ends = [frames.pack_range(key + b"z", 0) for key in keys]
-        section = frames.pack_section(1, b"s" * 16, 0, kinds, range(1, len(keys) + 1), keys, ends)
-        frame = frames.pack_frame(frames.WRITE, 0, 1000, [section], version=frames.BASE_VERSION)
-        entries = [entry(3, commands.frame(frame, 1 << 20))]
-        with mock.patch.object(machine.engine, "scan", wraps=machine.engine.scan) as scan:
-            await prefetch_entries(machine, entries)[1]
-        (reply,) = frames.unpack_reply(machine.apply(entries)[0])[1]
-        assert 0 < reply.statuses.count(frames.Status.OK) <= scan.call_count < len(keys) / 4
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_frame_waits_only_for_the_ranges_that_its_work_budget_lets_it_read():
+    machine, keys = new_machine(), [b"k%04d" % number for number in range(frames.MAX_OPERATIONS)]
+    machine.now_ms, kinds = count().__next__, bytes([frames.DELETE_RANGE]) * len(keys)
+    ends = [frames.pack_range(key + b"z", 0) for key in keys]
+    section = frames.pack_section(1, b"s" * 16, 0, kinds, range(1, len(keys) + 1), keys, ends)
+    frame = frames.pack_frame(frames.WRITE, 0, 1000, [section], version=frames.BASE_VERSION)
+    entries = [entry(3, commands.frame(frame, 1 << 20))]
+    with mock.patch.object(machine.engine, "scan", wraps=machine.engine.scan) as scan:
+        await prefetch_entries(machine, entries)[1]
+    (reply,) = frames.unpack_reply(machine.apply(entries)[0])[1]
+    assert 0 < reply.statuses.count(frames.Status.OK) <= scan.call_count < len(keys) / 4
 
 
 # ---- Batches of entries
@@ -384,20 +382,18 @@ def test_a_fault_in_a_range_is_left_for_the_entry_to_report(fault):
     assert prefetch(machine, frame_of(*RANGE_DELETES, PADDING)) == (1, True) and scans.starts[1:] == STARTS
 
 
-def test_ranges_are_read_after_the_cold_keys_and_in_slices_of_time():
-    async def scenario():
-        machine, keys_loaded = new_machine(), asyncio.get_running_loop().create_future()
-        attach_cache(machine, SLOW, is_known_slow=True).load = lambda *_: keys_loaded
-        scans = Scans(machine, 1)
-        _, loading = prefetch_entries(machine, next_entries(machine, frame_of(*RANGE_DELETES)))
-        sampled = len(scans.starts)
-        await asyncio.sleep(1.0)
-        assert len(scans.starts) == sampled and not loading.done()
-        keys_loaded.set_result(None)
-        progress = []
-        while not loading.done():
-            await asyncio.sleep(0)
-            progress.append(len(scans.starts) - sampled)
-        assert progress == [*range(SLICE_MS, len(STARTS), SLICE_MS), len(STARTS)]
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_ranges_are_read_after_the_cold_keys_and_in_slices_of_time():
+    machine, keys_loaded = new_machine(), asyncio.get_running_loop().create_future()
+    attach_cache(machine, SLOW, is_known_slow=True).load = lambda *_: keys_loaded
+    scans = Scans(machine, 1)
+    _, loading = prefetch_entries(machine, next_entries(machine, frame_of(*RANGE_DELETES)))
+    sampled = len(scans.starts)
+    await asyncio.sleep(1.0)
+    assert len(scans.starts) == sampled and not loading.done()
+    keys_loaded.set_result(None)
+    progress = []
+    while not loading.done():
+        await asyncio.sleep(0)
+        progress.append(len(scans.starts) - sampled)
+    assert progress == [*range(SLICE_MS, len(STARTS), SLICE_MS), len(STARTS)]

@@ -109,18 +109,15 @@ def case(*values, is_quick):
         *(case(*each, False, is_quick=False) for each in product(("leader-leader", ALL), ("in", "out"))),
     ],
 )
-def test_a_move_ends_without_an_election(fault, direction, is_during):
-    @in_world()
-    async def scenario(world: World) -> None:
-        before = terms(world)
-        if is_during:
-            await move_under_writes(world, lambda: break_links(world, fault, direction))
-        else:
-            await break_links(world, fault, direction)
-            await move_under_writes(world)
-        assert terms(world) == before
-
-    scenario()
+@in_world()
+async def test_a_move_ends_without_an_election(world: World, *, fault, direction, is_during):
+    before = terms(world)
+    if is_during:
+        await move_under_writes(world, lambda: break_links(world, fault, direction))
+    else:
+        await break_links(world, fault, direction)
+        await move_under_writes(world)
+    assert terms(world) == before
 
 
 @in_world()
@@ -151,33 +148,28 @@ async def test_a_frozen_shard_is_handed_over_and_released(world: World) -> None:
 
 
 @pytest.mark.parametrize("fault", [case(each, is_quick=each == ALL) for each in (*BETWEEN_GROUPS, ALL)])
-def test_the_keys_of_a_dead_coordinator_are_unlocked(fault):
-    @in_world()
-    async def scenario(world: World) -> None:
-        places = {gid: await key_of(world, gid) for gid in (SOURCE, TARGET)}
-        keys = sorted(key for _, key in places.values())
-        participants = ParticipantList(1, tuple((key, key + b"\0") for key in keys))
-        await world.wait_for_levels()
-        await break_links(world, fault)
-        before = terms(world)
-        for gid, (shard, key) in places.items():
-            leader = (await world.leader(gid)).group
-            now_ms = leader.now_ms()
-            body = transactions.pack(Body(writes=((frames.PUT, key, b"committed"),)))
-            value = pack_prepare(Prepare(now_ms, participants, body))
-            kinds = bytes([frames.PREPARE])
-            section = frames.pack_section(
-                shard, bytes(range(16)), 0, kinds, [keys.index(key) + 1], [key], [value]
-            )
-            await leader.write(
-                frames.pack_frame(frames.WRITE, 0, now_ms, [section], now_ms, frames.version_for(kinds))
-            )
-        assert world.undecided()
-        await eventually(lambda: not world.undecided(), 15)
-        assert [await world.clerk().get(key) for key in keys] == [b"committed"] * 2
-        assert terms(world) == before
-
-    scenario()
+@in_world()
+async def test_the_keys_of_a_dead_coordinator_are_unlocked(world: World, *, fault):
+    places = {gid: await key_of(world, gid) for gid in (SOURCE, TARGET)}
+    keys = sorted(key for _, key in places.values())
+    participants = ParticipantList(1, tuple((key, key + b"\0") for key in keys))
+    await world.wait_for_levels()
+    await break_links(world, fault)
+    before = terms(world)
+    for gid, (shard, key) in places.items():
+        leader = (await world.leader(gid)).group
+        now_ms = leader.now_ms()
+        body = transactions.pack(Body(writes=((frames.PUT, key, b"committed"),)))
+        value = pack_prepare(Prepare(now_ms, participants, body))
+        kinds = bytes([frames.PREPARE])
+        section = frames.pack_section(shard, bytes(range(16)), 0, kinds, [keys.index(key) + 1], [key], [value])
+        await leader.write(
+            frames.pack_frame(frames.WRITE, 0, now_ms, [section], now_ms, frames.version_for(kinds))
+        )
+    assert world.undecided()
+    await eventually(lambda: not world.undecided(), 15)
+    assert [await world.clerk().get(key) for key in keys] == [b"committed"] * 2
+    assert terms(world) == before
 
 
 @in_world(groups=(1,))
@@ -218,26 +210,23 @@ async def test_reports_users_and_statuses_pass_between_groups_and_controllers(wo
 
 
 @pytest.mark.parametrize("fault", ["dead", "frozen", "leaderless", "unreachable"])
-def test_a_source_that_cannot_serve_causes_no_election_and_few_probes(fault):
-    @in_world()
-    async def scenario(world: World) -> None:
-        shard, _ = await key_of(world, SOURCE)
-        leader = await world.leader(SOURCE)
-        replicas = sorted(world.of(SOURCE), key=lambda each: each is not leader)
-        if fault == "unreachable":
-            world.network.partition(addresses(world, SOURCE), addresses(world, TARGET))
-        for process in {"dead": replicas, "leaderless": replicas[:2]}.get(fault, ()):
-            world.kill(process)
-        for process in replicas if fault == "frozen" else ():
-            process.host.pause()
-        before, calls = terms(world, (CONTROLLERS, TARGET)), count_calls(world)
-        await world.move(shard, TARGET)
-        await asyncio.sleep(60)
-        assert terms(world, (CONTROLLERS, TARGET)) == before
-        assert (await world.leader(TARGET)).group.status().shards[shard].stuck_seconds > 50
-        assert 0 < calls[RELAY] + calls[FORWARD] < 3 * 60
-
-    scenario()
+@in_world()
+async def test_a_source_that_cannot_serve_causes_no_election_and_few_probes(world: World, *, fault):
+    shard, _ = await key_of(world, SOURCE)
+    leader = await world.leader(SOURCE)
+    replicas = sorted(world.of(SOURCE), key=lambda each: each is not leader)
+    if fault == "unreachable":
+        world.network.partition(addresses(world, SOURCE), addresses(world, TARGET))
+    for process in {"dead": replicas, "leaderless": replicas[:2]}.get(fault, ()):
+        world.kill(process)
+    for process in replicas if fault == "frozen" else ():
+        process.host.pause()
+    before, calls = terms(world, (CONTROLLERS, TARGET)), count_calls(world)
+    await world.move(shard, TARGET)
+    await asyncio.sleep(60)
+    assert terms(world, (CONTROLLERS, TARGET)) == before
+    assert (await world.leader(TARGET)).group.status().shards[shard].stuck_seconds > 50
+    assert 0 < calls[RELAY] + calls[FORWARD] < 3 * 60
 
 
 @in_world(auto="dry-run", users=True)

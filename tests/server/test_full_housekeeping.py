@@ -88,21 +88,20 @@ async def test_no_timer_logs_on_a_full_disk_that_still_has_room(world):
 @pytest.mark.costly
 @pytest.mark.parametrize("gid", [1, CONTROLLER])
 @pytest.mark.parametrize(("third", "gives_way"), [(Space.LOW, True), (Space.FULL, False)])
-def test_a_full_leader_gives_way_to_low_followers_if_they_can_commit_without_it(gid, third, gives_way):
-    @short_timers
-    async def scenario(world):
-        await set_space(world, world.of(gid), Space.LOW)
-        await asyncio.sleep(5)
-        leader = await world.leader(gid)
-        last = next(each for each in world.of(gid) if each is not leader)
-        world.set_space(last, third)
-        reported = leader.raft.core.role.progress[last.replica]
-        await eventually(lambda: reported.health.is_only_low == (third is Space.LOW))
-        world.set_space(leader, Space.FULL)
-        await asyncio.sleep(5)
-        assert (await world.leader(gid) is not leader) == gives_way
-
-    scenario()
+@short_timers
+async def test_a_full_leader_gives_way_to_low_followers_if_they_can_commit_without_it(
+    world, *, gid, third, gives_way
+):
+    await set_space(world, world.of(gid), Space.LOW)
+    await asyncio.sleep(5)
+    leader = await world.leader(gid)
+    last = next(each for each in world.of(gid) if each is not leader)
+    world.set_space(last, third)
+    reported = leader.raft.core.role.progress[last.replica]
+    await eventually(lambda: reported.health.is_only_low == (third is Space.LOW))
+    world.set_space(leader, Space.FULL)
+    await asyncio.sleep(5)
+    assert (await world.leader(gid) is not leader) == gives_way
 
 
 @in_virtual_time

@@ -54,22 +54,19 @@ async def change_leader(world, change, leader, first, second):
 
 
 @pytest.mark.parametrize("change", cases(["dies", "gives way", "all restart"], fast=2))
-def test_a_new_leader_serves_reads_although_a_full_follower_lacks_committed_entries(change):
-    @in_world(groups=(1,))
-    async def scenario(world):
-        clerk = world.clerk(timeout=10)
-        await clerk.put(b"lasting", b"0", ttl=1000)
-        leader, first, second = await roles(world, 1)
-        await fill(world, first)
-        await clerk.put(b"missed", b"1")
-        await eventually(lambda: second.raft.core.commit_index == leader.raft.core.commit_index)
-        await change_leader(world, change, leader, first, second)
-        for each in (clerk, world.clerk(timeout=10)):
-            assert await each.multi_get([b"lasting", b"missed"]) == {b"lasting": b"0", b"missed": b"1"}
-        with pytest.raises((OutOfSpace, OutcomeUnknown)):
-            await clerk.put(b"new", b"2")
-
-    scenario()
+@in_world(groups=(1,))
+async def test_a_new_leader_serves_reads_although_a_full_follower_lacks_committed_entries(world, *, change):
+    clerk = world.clerk(timeout=10)
+    await clerk.put(b"lasting", b"0", ttl=1000)
+    leader, first, second = await roles(world, 1)
+    await fill(world, first)
+    await clerk.put(b"missed", b"1")
+    await eventually(lambda: second.raft.core.commit_index == leader.raft.core.commit_index)
+    await change_leader(world, change, leader, first, second)
+    for each in (clerk, world.clerk(timeout=10)):
+        assert await each.multi_get([b"lasting", b"missed"]) == {b"lasting": b"0", b"missed": b"1"}
+    with pytest.raises((OutOfSpace, OutcomeUnknown)):
+        await clerk.put(b"new", b"2")
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
@@ -107,16 +104,13 @@ async def test_a_snapshot_is_taken_while_a_full_leader_gives_way(world):
 
 
 @pytest.mark.parametrize("change", cases(["gives way", "dies", "all restart"], fast=1))
-def test_new_clerks_get_the_map_from_a_new_leader_of_the_controllers(change):
-    @in_world(groups=(1,))
-    async def scenario(world):
-        await world.clerk().put(b"key", b"1")
-        leader, first, second = await roles(world, CONTROLLER)
-        await fill(world, first)
-        await change_leader(world, change, leader, first, second)
-        assert await world.clerk(timeout=10).get(b"key") == b"1"
-
-    scenario()
+@in_world(groups=(1,))
+async def test_new_clerks_get_the_map_from_a_new_leader_of_the_controllers(world, *, change):
+    await world.clerk().put(b"key", b"1")
+    leader, first, second = await roles(world, CONTROLLER)
+    await fill(world, first)
+    await change_leader(world, change, leader, first, second)
+    assert await world.clerk(timeout=10).get(b"key") == b"1"
 
 
 @pytest.mark.parametrize("fits", [True, False])

@@ -22,7 +22,7 @@ from shardkv.wire.kv.watches import (
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.helpers.waiting import eventually
 from tests.server.retained_changes import listed, passed_time, restart_without_buffers, retain, synced_token
-from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 from tests.state.history_reads import history, restarted_after
 from tests.state.logged_writes import BEGINNING, writes
@@ -72,36 +72,35 @@ async def append_to_all(clerk, keys=KEYS):
 @pytest.mark.parametrize("previous", [False, pytest.param(True, marks=pytest.mark.more_cases)])
 @pytest.mark.parametrize("is_from_disk", [False, pytest.param(True, marks=pytest.mark.more_cases)])
 @with_small_pieces
-def test_a_watch_gets_each_change_of_a_divided_entry_once_from_any_token(previous, is_from_disk):
-    @in_one_group
-    async def scenario(world):
-        clerk = await fill(world)
-        token = await synced_token(clerk, "a/")
-        await clerk.put("a/first", "")
-        await append_to_all(clerk)
-        await append_to_all(clerk)
-        await clerk.put("a/last", "")
-        if is_from_disk:
-            await restart_without_buffers(world)
-            clerk = world.clerk()
+@in_one_group
+async def test_a_watch_gets_each_change_of_a_divided_entry_once_from_any_token(
+    world, *, previous, is_from_disk
+):
+    clerk = await fill(world)
+    token = await synced_token(clerk, "a/")
+    await clerk.put("a/first", "")
+    await append_to_all(clerk)
+    await append_to_all(clerk)
+    await clerk.put("a/last", "")
+    if is_from_disk:
+        await restart_without_buffers(world)
+        clerk = world.clerk()
 
-        async def changes_after(token):
-            async with clerk.watch("a/", after=token, previous=previous, reset=False) as watch:
-                changes = [await watch.next(10)]
-                while changes[-1].key != b"a/last":
-                    changes.append(await watch.next(10))
-                return changes
+    async def changes_after(token):
+        async with clerk.watch("a/", after=token, previous=previous, reset=False) as watch:
+            changes = [await watch.next(10)]
+            while changes[-1].key != b"a/last":
+                changes.append(await watch.next(10))
+            return changes
 
-        changes = await changes_after(token)
-        expected = [(key, VALUE + b"x" * count) for count in (1, 2) for key in KEYS]
-        assert [(each.key, each.value) for each in changes[1:-1]] == expected
-        assert [each.version for each in changes] == sorted({each.version for each in changes})
-        assert all(each.previous == (each.value[:-1] if previous else None) for each in changes[1:-1])
-        assert max(len(each._told.entries) for each in changes) <= 7
-        for position, change in enumerate(changes[:-1], 1):
-            assert await changes_after(change.token) == changes[position:]
-
-    scenario()
+    changes = await changes_after(token)
+    expected = [(key, VALUE + b"x" * count) for count in (1, 2) for key in KEYS]
+    assert [(each.key, each.value) for each in changes[1:-1]] == expected
+    assert [each.version for each in changes] == sorted({each.version for each in changes})
+    assert all(each.previous == (each.value[:-1] if previous else None) for each in changes[1:-1])
+    assert max(len(each._told.entries) for each in changes) <= 7
+    for position, change in enumerate(changes[:-1], 1):
+        assert await changes_after(change.token) == changes[position:]
 
 
 @with_small_pieces
@@ -157,18 +156,16 @@ async def test_an_entry_above_the_real_size_of_a_message(world):
     assert [change.key async for change in clerk.history("a/", since=since)] == keys
 
 
-def test_watchers_at_one_position_share_a_reply_that_exceeds_the_cache():
-    async def scenario():
-        group = OneGroup()
+@in_virtual_time
+async def test_watchers_at_one_position_share_a_reply_that_exceeds_the_cache():
+    group = OneGroup()
 
-        def poll(segment, watcher=0):
-            return group.watches.poll(pack_poll(Poll(bytes([watcher]) * WATCHER_BYTES, 0, [segment])))
+    def poll(segment, watcher=0):
+        return group.watches.poll(pack_poll(Poll(bytes([watcher]) * WATCHER_BYTES, 0, [segment])))
 
-        (listing,) = unpack_updates((await poll(WatchSegment(((b"a", b"b"),))))[1:])
-        group._log(write(1, PUT, b"a/1", bytes(1 << 20), NOW_MS))
-        first, second = [await poll(*listing.segments, watcher) for watcher in range(2)]
-        assert first is second and len(first) > watching.REPLY_BYTES
-        await poll(replace(*listing.segments, ranges=((b"a", b"a."),)))
-        assert group.watches._replies_bytes < 1000
-
-    loop.run(scenario())
+    (listing,) = unpack_updates((await poll(WatchSegment(((b"a", b"b"),))))[1:])
+    group._log(write(1, PUT, b"a/1", bytes(1 << 20), NOW_MS))
+    first, second = [await poll(*listing.segments, watcher) for watcher in range(2)]
+    assert first is second and len(first) > watching.REPLY_BYTES
+    await poll(replace(*listing.segments, ranges=((b"a", b"a."),)))
+    assert group.watches._replies_bytes < 1000

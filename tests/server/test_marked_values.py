@@ -115,13 +115,10 @@ def test_too_many_such_values_stay_readable_at_the_former_level(limit):
         run()
 
 
-def test_the_leader_of_an_old_group_advises_a_check_and_that_of_a_new_one_does_not(caplog):
-    @in_empty_world
-    async def run(world):
-        await fill_old_group(world)
-        assert "admin check" not in caplog.text
-        await upgrade(world)
-        await asyncio.sleep(15)
-        assert caplog.text.count("run `shardkv admin check`") == 1
-
-    run()
+@in_empty_world
+async def test_the_leader_of_an_old_group_advises_a_check_and_that_of_a_new_one_does_not(world, *, caplog):
+    await fill_old_group(world)
+    assert "admin check" not in caplog.text
+    await upgrade(world)
+    await asyncio.sleep(15)
+    assert caplog.text.count("run `shardkv admin check`") == 1

@@ -99,20 +99,17 @@ async def test_a_timeout_that_ends_the_search_for_the_group_names_it(world):
 
 
 @pytest.mark.parametrize("restarts_empty", [False, True])
-def test_readers_learn_of_the_gap_if_the_group_is_gone_nevertheless(restarts_empty):
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
-    async def scenario(world):
-        since, gid, _ = await write_and_leave(world)
-        if restarts_empty:
-            await world.lose_group(gid)
-            await world.leader(gid)
-        else:
-            world.kill(*world.of(gid))
-        with pytest.raises(ChangesLost, match="only from"):
-            await listed(world.clerk(), "a/", since)
-        assert await listed(world.clerk(), "a/", since, allow_gaps=True) == []
-
-    scenario()
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
+async def test_readers_learn_of_the_gap_if_the_group_is_gone_nevertheless(world, *, restarts_empty):
+    since, gid, _ = await write_and_leave(world)
+    if restarts_empty:
+        await world.lose_group(gid)
+        await world.leader(gid)
+    else:
+        world.kill(*world.of(gid))
+    with pytest.raises(ChangesLost, match="only from"):
+        await listed(world.clerk(), "a/", since)
+    assert await listed(world.clerk(), "a/", since, allow_gaps=True) == []
 
 
 @with_nodes(slots=(2, 2, 2))

@@ -18,35 +18,34 @@ pytestmark = pytest.mark.costly
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_a_watch_that_may_not_reset_waits_for_an_unreachable_group(is_silent: bool) -> None:
-    @in_world(controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        await retain(world, b"a/")
-        clerk, shard = world.clerk(), (await world.config()).lookup(b"a/")
-        token, source = await synced_token(clerk, "a/"), world.of(shard.gid)
-        await clerk.put("a/1", "at the source")
-        await world.move(shard.id, 3 - shard.gid)  # A watch that may reset would list the new owner's keys.
-        await world.settle()
-        await clerk.put("a/1", "at the target")
-        consumer = world.clerk()
-        if is_silent:
-            world.network.partition([each.address for each in source], list(world.clerk_hosts))
-        else:
-            for process in source:
-                await world.crash(process)
-        async with consumer.watch("a/", after=token, reset=False) as watch:
-            first = asyncio.create_task(watch.next())
-            await asyncio.sleep(9 * OPTIONS.give_up_seconds)
-            assert not first.done()
-            world.network.heal()
-            for process in () if is_silent else source:
-                await world.start(process)
-            events = [await asyncio.wait_for(first, 60), await watch.next(60)]
-            await clerk.put("a/1", "afterwards")
-            events.append(await watch.next(60))
-        assert [event.value for event in events] == [b"at the source", b"at the target", b"afterwards"]
-
-    scenario()
+@in_world(controllers=1, shards=1)
+async def test_a_watch_that_may_not_reset_waits_for_an_unreachable_group(
+    world: World, *, is_silent: bool
+) -> None:
+    await retain(world, b"a/")
+    clerk, shard = world.clerk(), (await world.config()).lookup(b"a/")
+    token, source = await synced_token(clerk, "a/"), world.of(shard.gid)
+    await clerk.put("a/1", "at the source")
+    await world.move(shard.id, 3 - shard.gid)  # A watch that may reset would list the new owner's keys.
+    await world.settle()
+    await clerk.put("a/1", "at the target")
+    consumer = world.clerk()
+    if is_silent:
+        world.network.partition([each.address for each in source], list(world.clerk_hosts))
+    else:
+        for process in source:
+            await world.crash(process)
+    async with consumer.watch("a/", after=token, reset=False) as watch:
+        first = asyncio.create_task(watch.next())
+        await asyncio.sleep(9 * OPTIONS.give_up_seconds)
+        assert not first.done()
+        world.network.heal()
+        for process in () if is_silent else source:
+            await world.start(process)
+        events = [await asyncio.wait_for(first, 60), await watch.next(60)]
+        await clerk.put("a/1", "afterwards")
+        events.append(await watch.next(60))
+    assert [event.value for event in events] == [b"at the source", b"at the target", b"afterwards"]
 
 
 async def run_raise_level(world: World) -> None:

@@ -16,7 +16,7 @@ from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import APPEND
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.gateway.grpc_world import FrontEnd, identity, service_at
-from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 from tests.state.one_machine import ONE, write
 
@@ -108,21 +108,20 @@ async def move_to(world, gid):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("has_source_caught_up", [False, True])
-def test_a_write_is_remembered_after_a_move_to_a_group_whose_time_is_ahead(has_source_caught_up):
-    @small_world
-    async def scenario(world):
-        await let_group_1_fall_behind(world)
-        assert await incr(world, 1) == 1
-        source, target = (world.of(gid)[0].group for gid in (1, 2))
-        assert target.now_ms() - source.now_ms() > TTL_SECONDS * 1000
-        if has_source_caught_up:
-            await source.replica.propose(NO_CHANGE, client_ms=target.now_ms())
-            assert source.machine.clock.keep_until_ms
-        await move_to(world, 2)
-        await asyncio.sleep(TTL_SECONDS - 5)
-        assert await incr(world, 2) == 1
-
-    scenario()
+@small_world
+async def test_a_write_is_remembered_after_a_move_to_a_group_whose_time_is_ahead(
+    world, *, has_source_caught_up
+):
+    await let_group_1_fall_behind(world)
+    assert await incr(world, 1) == 1
+    source, target = (world.of(gid)[0].group for gid in (1, 2))
+    assert target.now_ms() - source.now_ms() > TTL_SECONDS * 1000
+    if has_source_caught_up:
+        await source.replica.propose(NO_CHANGE, client_ms=target.now_ms())
+        assert source.machine.clock.keep_until_ms
+    await move_to(world, 2)
+    await asyncio.sleep(TTL_SECONDS - 5)
+    assert await incr(world, 2) == 1
 
 
 @pytest.mark.costly
@@ -153,25 +152,23 @@ async def test_sessions_expire_in_a_shard_that_keeps_moving(world):
         (13, 30, 31, True, 1),
     ],
 )
-def test_a_step_up_to_the_wall_time_shortens_the_hour_of_a_write_only_below_level_14(
+@in_virtual_time
+async def test_a_step_up_to_the_wall_time_shortens_the_hour_of_a_write_only_below_level_14(
     level, step_minutes, waited_minutes, has_issue_time, applied
 ):
-    async def scenario():
-        group = OneGroup()
-        machine, began_ms = group.machine, NOW_MS + 1000
+    group = OneGroup()
+    machine, began_ms = group.machine, NOW_MS + 1000
 
-        def log(command, at_ms):
-            data = STAMP.pack(at_ms, max(at_ms, began_ms + step_minutes * MINUTE_MS)) + command
-            machine.apply([Entry(machine.applied.index + 1, 1, EntryKind.COMMAND, data)])
+    def log(command, at_ms):
+        data = STAMP.pack(at_ms, max(at_ms, began_ms + step_minutes * MINUTE_MS)) + command
+        machine.apply([Entry(machine.applied.index + 1, 1, EntryKind.COMMAND, data)])
 
-        assert machine.clock.ttl_ms == DEFAULT_TTL_MS == 60 * MINUTE_MS
-        log(commands.raise_level(level), began_ms)
-        assert machine.level == level
-        log(write(1, APPEND, b"k", b"x", began_ms), began_ms)
-        for minute in range(step_minutes, step_minutes + waited_minutes + 1):
-            log(NO_CHANGE, began_ms + minute * MINUTE_MS)
-        issued_ms = began_ms if has_issue_time else machine.clock_ms
-        log(write(1, APPEND, b"k", b"x", issued_ms), machine.clock_ms)
-        assert group.value(b"k") == b"x" * applied
-
-    loop.run(scenario())
+    assert machine.clock.ttl_ms == DEFAULT_TTL_MS == 60 * MINUTE_MS
+    log(commands.raise_level(level), began_ms)
+    assert machine.level == level
+    log(write(1, APPEND, b"k", b"x", began_ms), began_ms)
+    for minute in range(step_minutes, step_minutes + waited_minutes + 1):
+        log(NO_CHANGE, began_ms + minute * MINUTE_MS)
+    issued_ms = began_ms if has_issue_time else machine.clock_ms
+    log(write(1, APPEND, b"k", b"x", issued_ms), machine.clock_ms)
+    assert group.value(b"k") == b"x" * applied

@@ -106,42 +106,37 @@ async def test_one_full_replica_blocks_no_writes_and_catches_up_later(world: Wor
 
 @pytest.mark.costly
 @pytest.mark.parametrize("third", cases(["full", "down"], fast=1))
-def test_a_group_that_cannot_commit_for_lack_of_space_reports_it(third: str) -> None:
-    @in_world(groups=(1,))
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        await clerk.put(b"kept", b"1")
-        leader = await world.leader(1)
-        second, last = (process for process in world.of(1) if process is not leader)
+@in_world(groups=(1,))
+async def test_a_group_that_cannot_commit_for_lack_of_space_reports_it(world: World, *, third: str) -> None:
+    clerk = world.clerk()
+    await clerk.put(b"kept", b"1")
+    leader = await world.leader(1)
+    second, last = (process for process in world.of(1) if process is not leader)
 
-        async def write(n: int) -> None:
-            """Some writes are in flight when the disks fill up. They must not block the client for good."""
-            with pytest.raises((OutOfSpace, OutcomeUnknown), match="full"):
-                while True:
-                    await (
-                        clerk.put(b"%d" % n, b"x", timeout=30) if n % 2 else clerk.delete(b"%d" % n, timeout=30)
-                    )
-                    await asyncio.sleep(0.01 * n)
+    async def write(n: int) -> None:
+        """Some writes are in flight when the disks fill up. They must not block the client for good."""
+        with pytest.raises((OutOfSpace, OutcomeUnknown), match="full"):
+            while True:
+                await (clerk.put(b"%d" % n, b"x", timeout=30) if n % 2 else clerk.delete(b"%d" % n, timeout=30))
+                await asyncio.sleep(0.01 * n)
 
-        writing = asyncio.gather(*map(write, range(1, 9)))
-        world.set_space(second, Space.FULL)
-        world.set_space(last, Space.FULL) if third == "full" else world.kill(last)
-        await writing
-        for each in (clerk, world.clerk()):
-            for _ in range(5):
-                with pytest.raises(OutOfSpace) as rejected:
-                    await each.delete(b"kept")
-                assert "delete" not in str(rejected.value), "the error offers what it has just rejected"
-                with pytest.raises(OutOfSpace):
-                    await each.put(b"new", b"2")
-                await asyncio.sleep(1)
-        assert await clerk.get(b"kept") == b"1"
-        world.set_space(second, Space.ENOUGH)
-        await asyncio.sleep(3)
-        await clerk.put(b"1", b"again")
-        assert await clerk.multi_get([b"1", b"kept", b"new"]) == {b"1": b"again", b"kept": b"1", b"new": None}
-
-    scenario()
+    writing = asyncio.gather(*map(write, range(1, 9)))
+    world.set_space(second, Space.FULL)
+    world.set_space(last, Space.FULL) if third == "full" else world.kill(last)
+    await writing
+    for each in (clerk, world.clerk()):
+        for _ in range(5):
+            with pytest.raises(OutOfSpace) as rejected:
+                await each.delete(b"kept")
+            assert "delete" not in str(rejected.value), "the error offers what it has just rejected"
+            with pytest.raises(OutOfSpace):
+                await each.put(b"new", b"2")
+            await asyncio.sleep(1)
+    assert await clerk.get(b"kept") == b"1"
+    world.set_space(second, Space.ENOUGH)
+    await asyncio.sleep(3)
+    await clerk.put(b"1", b"again")
+    assert await clerk.multi_get([b"1", b"kept", b"new"]) == {b"1": b"again", b"kept": b"1", b"new": None}
 
 
 @pytest.mark.costly

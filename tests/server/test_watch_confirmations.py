@@ -24,6 +24,7 @@ from tests.helpers.waiting import eventually
 from tests.server.migration.migrations import partition, state_at
 from tests.server.retained_changes import restart_without_buffers, retain, synced_token
 from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 from tests.state.one_machine import write
 
@@ -57,39 +58,35 @@ def values(update):
     ("is_leader", "lag_seconds", "is_confirmed"),
     [(False, 0.9, True), (False, 1.1, False), (True, 3.9, True), (True, 4.1, False)],
 )
-def test_a_replica_confirms_only_after_it_has_applied_the_acknowledged_writes(
+@in_virtual_time
+async def test_a_replica_confirms_only_after_it_has_applied_the_acknowledged_writes(
     is_leader, lag_seconds, is_confirmed
 ):
-    async def scenario():
-        group = OneGroup()
-        segment = await listed_segment(group)
+    group = OneGroup()
+    segment = await listed_segment(group)
 
-        async def apply_slowly():
-            await asyncio.sleep(lag_seconds)
-            group._log(write(2, PUT, b"a/1", b"acknowledged", NOW_MS))
+    async def apply_slowly():
+        await asyncio.sleep(lag_seconds)
+        group._log(write(2, PUT, b"a/1", b"acknowledged", NOW_MS))
 
-        group._log(write(1, PUT, b"a/1", b"applied", NOW_MS))
-        group.is_leader, group.read_barrier = is_leader, apply_slowly
-        update = await poll(group, segment)
-        assert is_plain(update) == is_confirmed
-        assert values(update) == ([b"applied", b"acknowledged"] if is_confirmed else [b"applied"])
-
-    loop.run(scenario())
+    group._log(write(1, PUT, b"a/1", b"applied", NOW_MS))
+    group.is_leader, group.read_barrier = is_leader, apply_slowly
+    update = await poll(group, segment)
+    assert is_plain(update) == is_confirmed
+    assert values(update) == ([b"applied", b"acknowledged"] if is_confirmed else [b"applied"])
 
 
-def test_after_a_failed_barrier_a_watcher_gets_its_cursor_and_then_one_rejection():
-    async def scenario():
-        group = OneGroup()
-        segment = await listed_segment(group)
-        group._log(write(1, PUT, b"z", b"", NOW_MS))
-        with mock.patch.object(group, "read_barrier", side_effect=NotLeader(0)):
-            (successor,) = (await poll(group, segment)).segments
-        assert successor.cursor.entry == group.machine.applied.index
-        assert is_plain(await poll(group, successor, watcher=1))
-        assert await poll(group, successor) is None
-        assert is_plain(await poll(group, successor))
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_after_a_failed_barrier_a_watcher_gets_its_cursor_and_then_one_rejection():
+    group = OneGroup()
+    segment = await listed_segment(group)
+    group._log(write(1, PUT, b"z", b"", NOW_MS))
+    with mock.patch.object(group, "read_barrier", side_effect=NotLeader(0)):
+        (successor,) = (await poll(group, segment)).segments
+    assert successor.cursor.entry == group.machine.applied.index
+    assert is_plain(await poll(group, successor, watcher=1))
+    assert await poll(group, successor) is None
+    assert is_plain(await poll(group, successor))
 
 
 @mock.patch.object(watching, "MAX_WAITING_POLLS", 3)
@@ -107,42 +104,36 @@ def test_a_replica_remembers_a_limited_number_of_watchers_to_reject():
     loop.run(scenario())
 
 
-def test_a_replica_that_stalls_during_a_poll_does_not_confirm_it():
-    async def scenario():
-        group = OneGroup()
-        waiting = asyncio.create_task(poll(group, await listed_segment(group), 10_000))
-        await asyncio.sleep(1)
-        group.is_stalled = True
-        group.watches.on_state_change()
-        assert not is_plain(await waiting)
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_a_replica_that_stalls_during_a_poll_does_not_confirm_it():
+    group = OneGroup()
+    waiting = asyncio.create_task(poll(group, await listed_segment(group), 10_000))
+    await asyncio.sleep(1)
+    group.is_stalled = True
+    group.watches.on_state_change()
+    assert not is_plain(await waiting)
 
 
-def test_a_page_that_ends_with_its_term_does_not_confirm():
-    async def scenario():
-        group = OneGroup()
-        segment = await listed_segment(group)
-        group._log(write(1, PUT, b"a/1", b"old", NOW_MS))
-        group.machine.apply([Entry(group.machine.applied.index + 1, 2, EntryKind.NOOP, b"")])
-        with mock.patch.object(group, "read_barrier") as barrier:
-            update = await poll(group, segment)
-        assert values(update) == [b"old"] and not is_plain(update) and not barrier.called
-        assert is_plain(await poll(group, *update.segments))
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_a_page_that_ends_with_its_term_does_not_confirm():
+    group = OneGroup()
+    segment = await listed_segment(group)
+    group._log(write(1, PUT, b"a/1", b"old", NOW_MS))
+    group.machine.apply([Entry(group.machine.applied.index + 1, 2, EntryKind.NOOP, b"")])
+    with mock.patch.object(group, "read_barrier") as barrier:
+        update = await poll(group, segment)
+    assert values(update) == [b"old"] and not is_plain(update) and not barrier.called
+    assert is_plain(await poll(group, *update.segments))
 
 
-def test_a_listing_takes_one_barrier_and_a_waiter_for_a_lock_none():
-    async def scenario():
-        group = OneGroup()
-        segment = await listed_segment(group)
-        with mock.patch.object(group, "read_barrier") as barrier:
-            request = Poll(bytes(WATCHER_BYTES), 0, [segment, WatchSegment(((b"x", b"y"),))])
-            followed, _ = unpack_updates(parse_reply(await group.watches.poll(pack_poll(request)))[1])
-            assert is_plain(followed) and barrier.call_count == 1
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_a_listing_takes_one_barrier_and_a_waiter_for_a_lock_none():
+    group = OneGroup()
+    segment = await listed_segment(group)
+    with mock.patch.object(group, "read_barrier") as barrier:
+        request = Poll(bytes(WATCHER_BYTES), 0, [segment, WatchSegment(((b"x", b"y"),))])
+        followed, _ = unpack_updates(parse_reply(await group.watches.poll(pack_poll(request)))[1])
+        assert is_plain(followed) and barrier.call_count == 1
 
 
 @pytest.mark.parametrize("seconds", [0.03, 1.0, 9.999])
@@ -160,24 +151,22 @@ def change_state(group, state):
     group._log(commands.learn([]))
 
 
-def test_frozen_keys_get_their_changes_but_no_confirmation_until_they_are_served_again():
-    async def scenario():
-        group = OneGroup()
-        segment = await listed_segment(group)
-        group._log(write(1, PUT, b"a/1", b"last", NOW_MS))
-        change_state(group, State.FROZEN)
-        began = now()
-        update = await poll(group, segment)
-        assert values(update) == [b"last"] and now() == began
-        update = await poll(group, *update.segments)
-        assert update.segments[0].cursor is not None and 0.09 < now() - began <= 0.1
-        confirmations = Confirmations(group, group.machine)
-        assert confirmations.min_hold_seconds([segment], frozen_polls=2000) == 2.0
-        change_state(group, State.LENDING)
-        assert confirmations.min_hold_seconds([segment], frozen_polls=2000) == 0.0
-        assert is_plain(await poll(group, *update.segments))
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_frozen_keys_get_their_changes_but_no_confirmation_until_they_are_served_again():
+    group = OneGroup()
+    segment = await listed_segment(group)
+    group._log(write(1, PUT, b"a/1", b"last", NOW_MS))
+    change_state(group, State.FROZEN)
+    began = now()
+    update = await poll(group, segment)
+    assert values(update) == [b"last"] and now() == began
+    update = await poll(group, *update.segments)
+    assert update.segments[0].cursor is not None and 0.09 < now() - began <= 0.1
+    confirmations = Confirmations(group, group.machine)
+    assert confirmations.min_hold_seconds([segment], frozen_polls=2000) == 2.0
+    change_state(group, State.LENDING)
+    assert confirmations.min_hold_seconds([segment], frozen_polls=2000) == 0.0
+    assert is_plain(await poll(group, *update.segments))
 
 
 @pytest.mark.parametrize(("are_others_frozen", "hold_seconds"), [(False, 0.1), (True, 1.0)])
@@ -200,14 +189,12 @@ def test_only_the_polls_of_frozen_keys_prolong_the_hold(are_others_frozen, hold_
     loop.run(scenario())
 
 
-def test_keys_that_were_dropped_without_an_event_are_listed_again():
-    async def scenario():
-        group = OneGroup()
-        segment = await listed_segment(group)
-        change_state(group, State.ABSENT)
-        assert (await poll(group, segment)).segments == (replace(segment, cursor=None),)
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_keys_that_were_dropped_without_an_event_are_listed_again():
+    group = OneGroup()
+    segment = await listed_segment(group)
+    change_state(group, State.ABSENT)
+    assert (await poll(group, segment)).segments == (replace(segment, cursor=None),)
 
 
 @against_one_group
@@ -376,28 +363,25 @@ async def commit_half_of_a_transaction(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("is_from_disk", [False, True])
-def test_a_watch_gets_the_write_of_an_entry_that_ends_a_move_and_merges_the_shard(is_from_disk):
-    @in_world(controllers=1, shards=2)
-    async def scenario(world):
-        await world.join(3)
-        await world.settle()
-        await world.wait_for_levels()
-        await retain(world, b"9/")
-        token = await synced_token(world.clerk(), "9/")
-        left, right, (here, there, aside) = await commit_half_of_a_transaction(world)
-        world.network.partition(here, aside)  # The merge has to wait for the move.
-        await world.move(right.id, left.gid)
-        await world.merge(left.id, force=True)
-        await asyncio.sleep(2)
-        world.network.heal()
-        world.network.partition(aside, there)
-        await world.settle()
-        world.network.heal()
-        if is_from_disk:
-            await restart_without_buffers(world)
-        clerk = world.clerk()
-        await clerk.put("9/last", "")
-        async with clerk.watch("9/", after=token, reset=False) as watch:
-            assert [(await watch.next(30)).key for _ in range(2)] == [b"9/k", b"9/last"]
-
-    scenario()
+@in_world(controllers=1, shards=2)
+async def test_a_watch_gets_the_write_of_an_entry_that_ends_a_move_and_merges_the_shard(world, *, is_from_disk):
+    await world.join(3)
+    await world.settle()
+    await world.wait_for_levels()
+    await retain(world, b"9/")
+    token = await synced_token(world.clerk(), "9/")
+    left, right, (here, there, aside) = await commit_half_of_a_transaction(world)
+    world.network.partition(here, aside)  # The merge has to wait for the move.
+    await world.move(right.id, left.gid)
+    await world.merge(left.id, force=True)
+    await asyncio.sleep(2)
+    world.network.heal()
+    world.network.partition(aside, there)
+    await world.settle()
+    world.network.heal()
+    if is_from_disk:
+        await restart_without_buffers(world)
+    clerk = world.clerk()
+    await clerk.put("9/last", "")
+    async with clerk.watch("9/", after=token, reset=False) as watch:
+        assert [(await watch.next(30)).key for _ in range(2)] == [b"9/k", b"9/last"]

@@ -156,54 +156,49 @@ async def test_a_malformed_partial_reply_loses_no_change(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("seed", range(2))
-def test_open_polls_bring_the_changes_of_plain_ones_and_mirrors_see_whole_transactions(seed):
+@in_world(groups=(1, 2), controllers=1, shards=4)
+async def test_open_polls_bring_the_changes_of_plain_ones_and_mirrors_see_whole_transactions(world, *, seed):
     keys = "0/a", "m", "z"
 
-    @in_world(groups=(1, 2), controllers=1, shards=4)
-    async def scenario(world):
-        rng, writer, pushed, plain = Random(seed), world.clerk(), world.clerk(), world.clerk()
-        await plain.get("a")
-        poll = plain._core._watches._poll
-        plain._core._watches._poll = lambda address, request: poll(
-            address, request._replace(max_partial_replies=0)
-        )
-        mirror, states = await world.clerk().mirror(""), set()
-        seen = defaultdict(list), defaultdict(list)
+    rng, writer, pushed, plain = Random(seed), world.clerk(), world.clerk(), world.clerk()
+    await plain.get("a")
+    poll = plain._core._watches._poll
+    plain._core._watches._poll = lambda address, request: poll(address, request._replace(max_partial_replies=0))
+    mirror, states = await world.clerk().mirror(""), set()
+    seen = defaultdict(list), defaultdict(list)
 
-        async def collect(clerk, values):
-            """Each watch resumes from the last token of the one before."""
-            token = None
-            while True:
-                async with clerk.watch("", after=token) as events:
-                    for _ in range(50):
-                        event = await events.next()
-                        token = event.token
-                        if isinstance(event, Change):
-                            values[event.key].append((event.value, event.version))
+    async def collect(clerk, values):
+        """Each watch resumes from the last token of the one before."""
+        token = None
+        while True:
+            async with clerk.watch("", after=token) as events:
+                for _ in range(50):
+                    event = await events.next()
+                    token = event.token
+                    if isinstance(event, Change):
+                        values[event.key].append((event.value, event.version))
 
-        def look():
-            states.add(tuple(mirror.get(key) for key in keys))
+    def look():
+        states.add(tuple(mirror.get(key) for key in keys))
 
-        tasks = [asyncio.create_task(each) for each in map(collect, (pushed, plain), seen)]
-        tasks.append(asyncio.create_task(mirror.wait(look, 1000)))
-        await asyncio.sleep(1)
-        world.network.faults.long_delay = 0.1
-        for number in range(100):
-            transaction = writer.atomic()
-            for key in keys:
-                transaction.put(key, str(number))
-            await transaction.commit()
-            await asyncio.sleep(rng.uniform(0, 0.03))
-            if number == 40:
-                shard = rng.choice(writer._core._router.config.in_order)
-                tasks.append(asyncio.create_task(world.move(shard.id, 3 - shard.gid)))
-            if number == 70:
-                await world.restart(await world.leader(1))
-        await asyncio.sleep(5)
-        for task in tasks:
-            task.cancel()
-        assert seen[0] == seen[1] and [len(values) for values in seen[0].values()] == [100] * len(keys)
-        assert all(len(set(state)) == 1 for state in states) and (b"99",) * len(keys) in states
-        assert partial_replies(world) > 100
-
-    scenario()
+    tasks = [asyncio.create_task(each) for each in map(collect, (pushed, plain), seen)]
+    tasks.append(asyncio.create_task(mirror.wait(look, 1000)))
+    await asyncio.sleep(1)
+    world.network.faults.long_delay = 0.1
+    for number in range(100):
+        transaction = writer.atomic()
+        for key in keys:
+            transaction.put(key, str(number))
+        await transaction.commit()
+        await asyncio.sleep(rng.uniform(0, 0.03))
+        if number == 40:
+            shard = rng.choice(writer._core._router.config.in_order)
+            tasks.append(asyncio.create_task(world.move(shard.id, 3 - shard.gid)))
+        if number == 70:
+            await world.restart(await world.leader(1))
+    await asyncio.sleep(5)
+    for task in tasks:
+        task.cancel()
+    assert seen[0] == seen[1] and [len(values) for values in seen[0].values()] == [100] * len(keys)
+    assert all(len(set(state)) == 1 for state in states) and (b"99",) * len(keys) in states
+    assert partial_replies(world) > 100

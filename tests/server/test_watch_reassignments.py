@@ -38,26 +38,23 @@ async def pass_on_through_a_lost_group(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("is_from_log", [False, True])
-def test_a_watch_does_not_skip_the_time_for_which_its_keys_were_elsewhere(is_from_log):
-    @three_groups
-    async def scenario(world):
-        clerk, _ = await begin(world)
-        await clerk.put("a", "old")
-        token = await synced_token(clerk, "a")
-        await pass_on_through_a_lost_group(world)
-        await clerk.put("a", "new")
-        await move(world, b"a", 1)
-        if is_from_log:
-            await restart_without_buffers(world)
-        async with clerk.watch("a", after=token) as events:
-            assert isinstance(await events.next(30), Reset)
-            change = await events.next(30)
-            assert isinstance(change, Change) and change.value == b"new"
-        async with clerk.watch("a", after=token, reset=False) as events:
-            with pytest.raises(ChangesLost):
-                await events.next(30)
-
-    scenario()
+@three_groups
+async def test_a_watch_does_not_skip_the_time_for_which_its_keys_were_elsewhere(world, *, is_from_log):
+    clerk, _ = await begin(world)
+    await clerk.put("a", "old")
+    token = await synced_token(clerk, "a")
+    await pass_on_through_a_lost_group(world)
+    await clerk.put("a", "new")
+    await move(world, b"a", 1)
+    if is_from_log:
+        await restart_without_buffers(world)
+    async with clerk.watch("a", after=token) as events:
+        assert isinstance(await events.next(30), Reset)
+        change = await events.next(30)
+        assert isinstance(change, Change) and change.value == b"new"
+    async with clerk.watch("a", after=token, reset=False) as events:
+        with pytest.raises(ChangesLost):
+            await events.next(30)
 
 
 @pytest.mark.parametrize(("through", "last"), [(9, 0), (10, 10), (39, 10), (40, 40)])

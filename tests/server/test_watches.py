@@ -29,6 +29,7 @@ from shardkv.wire.kv.watches import (
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.helpers.cases import cases
 from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.workloads import watches as watching
 from tests.sim.world import World, in_world
 from tests.state.one_machine import write
@@ -230,114 +231,102 @@ def test_the_current_pairs_include_all_acknowledged_writes() -> None:
     asyncio.run(scenario())
 
 
-def test_the_cache_for_equal_polls_is_bounded() -> None:
-    async def scenario() -> None:
-        watches = OneGroup().watches
-        (updates,) = unpack_updates(
-            parse_reply(
-                await watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 0, [WatchSegment(((b"a", b""),))])))
-            )[1]
-        )
-        for number in range(100):
-            part = replace(updates.segments[0], ranges=((b"%d" % number + bytes(100_000), b""),))
-            await watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 0, [part])))
-        assert 1 <= len(watches._replies) <= 11
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_the_cache_for_equal_polls_is_bounded() -> None:
+    watches = OneGroup().watches
+    (updates,) = unpack_updates(
+        parse_reply(
+            await watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 0, [WatchSegment(((b"a", b""),))])))
+        )[1]
+    )
+    for number in range(100):
+        part = replace(updates.segments[0], ranges=((b"%d" % number + bytes(100_000), b""),))
+        await watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 0, [part])))
+    assert 1 <= len(watches._replies) <= 11
 
 
-def test_an_installed_snapshot_clears_the_cache_for_equal_polls() -> None:
+@in_virtual_time
+async def test_an_installed_snapshot_clears_the_cache_for_equal_polls() -> None:
     """This also holds if it has the same last entry, which can happen to a replica that has lost its state."""
+    group, other = OneGroup(), OneGroup()
 
-    async def scenario() -> None:
-        group, other = OneGroup(), OneGroup()
+    async def poll(parts: Sequence[WatchSegment]) -> WatchUpdate:
+        (updates,) = unpack_updates(
+            parse_reply(await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 0, parts))))[1]
+        )
+        return updates
 
-        async def poll(parts: Sequence[WatchSegment]) -> WatchUpdate:
-            (updates,) = unpack_updates(
-                parse_reply(await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 0, parts))))[1]
-            )
-            return updates
-
-        parts = (await poll([WatchSegment(((b"a", b"b"),))])).segments
-        for one, value in ((group, b"old"), (other, b"new")):
-            one._log(write(1, PUT, b"a/1", value, NOW_MS))
-        assert [value for _, _, value in (await poll(parts)).changes] == [b"old"]
-        source = await other.machine.open_snapshot()
-        assert source.meta == group.machine.applied
-        sink = group.machine.open_sink(source.meta)
-        await sink.write(await source.read(0, source.size))
-        await sink.finish()
-        group.machine.install(source.meta, sink)
-        assert (await poll(parts)).is_lost
-
-    loop.run(scenario())
+    parts = (await poll([WatchSegment(((b"a", b"b"),))])).segments
+    for one, value in ((group, b"old"), (other, b"new")):
+        one._log(write(1, PUT, b"a/1", value, NOW_MS))
+    assert [value for _, _, value in (await poll(parts)).changes] == [b"old"]
+    source = await other.machine.open_snapshot()
+    assert source.meta == group.machine.applied
+    sink = group.machine.open_sink(source.meta)
+    await sink.write(await source.read(0, source.size))
+    await sink.finish()
+    group.machine.install(source.meta, sink)
+    assert (await poll(parts)).is_lost
 
 
-def test_only_the_last_call_of_a_watcher_waits() -> None:
+@in_virtual_time
+async def test_only_the_last_call_of_a_watcher_waits() -> None:
     """Earlier calls have no receiver any more, and their number would be unbounded."""
+    watches = OneGroup().watches
 
-    async def scenario() -> None:
-        watches = OneGroup().watches
+    def poll(*parts: WatchSegment) -> asyncio.Task[bytes]:
+        return asyncio.create_task(watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 10_000, parts))))
 
-        def poll(*parts: WatchSegment) -> asyncio.Task[bytes]:
-            return asyncio.create_task(watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 10_000, parts))))
-
-        (updates,) = unpack_updates(parse_reply(await poll(WatchSegment(((b"a", b""),))))[1])
-        first = poll(*updates.segments)
-        await asyncio.sleep(0.1)
-        second = poll(*updates.segments)
-        await asyncio.sleep(0.1)
-        assert first.done() and not second.done() and watches.waiting == 1
-        await watches.stop()
-        await second
-
-    loop.run(scenario())
+    (updates,) = unpack_updates(parse_reply(await poll(WatchSegment(((b"a", b""),))))[1])
+    first = poll(*updates.segments)
+    await asyncio.sleep(0.1)
+    second = poll(*updates.segments)
+    await asyncio.sleep(0.1)
+    assert first.done() and not second.done() and watches.waiting == 1
+    await watches.stop()
+    await second
 
 
-def test_a_poll_that_an_older_one_replaces_after_its_barrier_skips_no_change() -> None:
-    async def scenario() -> None:
-        group = OneGroup()
+@in_virtual_time
+async def test_a_poll_that_an_older_one_replaces_after_its_barrier_skips_no_change() -> None:
+    group = OneGroup()
 
-        async def poll(segment: WatchSegment) -> WatchUpdate:
-            reply = await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 10_000, [segment])))
-            return unpack_updates(parse_reply(reply)[1])[0]
+    async def poll(segment: WatchSegment) -> WatchUpdate:
+        reply = await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 10_000, [segment])))
+        return unpack_updates(parse_reply(reply)[1])[0]
 
-        (segment,) = (await poll(WatchSegment(((b"a", b"b"),)))).segments
-        ahead = replace(segment, cursor=segment.cursor._replace(entry=segment.cursor.entry + 1))
-        caught_up = asyncio.Event()
-        group.read_barrier = caught_up.wait
-        abandoned = asyncio.create_task(poll(ahead))
-        await asyncio.sleep(0.1)
-        group._log(write(1, PUT, b"z", b"", NOW_MS))  # The replica reaches the cursor.
-        current = asyncio.create_task(poll(ahead))
-        await asyncio.sleep(0.1)
-        caught_up.set()
-        await asyncio.sleep(0.1)
-        assert current.done()  # No change would wake it any more.
-        group._log(write(2, PUT, b"a/1", b"new", NOW_MS))
-        following = await poll(replace(segment, cursor=current.result().cursor))
-        assert [key for _, key, _ in following.changes] == [b"a/1"]
-        await abandoned
-
-    loop.run(scenario())
+    (segment,) = (await poll(WatchSegment(((b"a", b"b"),)))).segments
+    ahead = replace(segment, cursor=segment.cursor._replace(entry=segment.cursor.entry + 1))
+    caught_up = asyncio.Event()
+    group.read_barrier = caught_up.wait
+    abandoned = asyncio.create_task(poll(ahead))
+    await asyncio.sleep(0.1)
+    group._log(write(1, PUT, b"z", b"", NOW_MS))  # The replica reaches the cursor.
+    current = asyncio.create_task(poll(ahead))
+    await asyncio.sleep(0.1)
+    caught_up.set()
+    await asyncio.sleep(0.1)
+    assert current.done()  # No change would wake it any more.
+    group._log(write(2, PUT, b"a/1", b"new", NOW_MS))
+    following = await poll(replace(segment, cursor=current.result().cursor))
+    assert [key for _, key, _ in following.changes] == [b"a/1"]
+    await abandoned
 
 
-def test_a_poll_skips_no_change_that_is_scanned_just_after_it_was_replaced() -> None:
-    async def scenario() -> None:
-        group = OneGroup()
+@in_virtual_time
+async def test_a_poll_skips_no_change_that_is_scanned_just_after_it_was_replaced() -> None:
+    group = OneGroup()
 
-        async def poll(segment: WatchSegment) -> WatchUpdate:
-            reply = await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 10_000, [segment])))
-            return unpack_updates(parse_reply(reply)[1])[0]
+    async def poll(segment: WatchSegment) -> WatchUpdate:
+        reply = await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 10_000, [segment])))
+        return unpack_updates(parse_reply(reply)[1])[0]
 
-        (segment,) = (await poll(WatchSegment(((b"a", b"b"),)))).segments
-        current = asyncio.create_task(poll(segment))
-        await asyncio.sleep(0.1)
-        delayed = asyncio.create_task(poll(segment))
-        await asyncio.sleep(0)  # It replaces the other poll, whose task resumes only after the scan.
-        group._log(write(1, PUT, b"a/1", b"new", NOW_MS))
-        group.watches._scan()
-        assert [key for _, key, _ in (await current).changes] == [b"a/1"]
-        await delayed
-
-    loop.run(scenario())
+    (segment,) = (await poll(WatchSegment(((b"a", b"b"),)))).segments
+    current = asyncio.create_task(poll(segment))
+    await asyncio.sleep(0.1)
+    delayed = asyncio.create_task(poll(segment))
+    await asyncio.sleep(0)  # It replaces the other poll, whose task resumes only after the scan.
+    group._log(write(1, PUT, b"a/1", b"new", NOW_MS))
+    group.watches._scan()
+    assert [key for _, key, _ in (await current).changes] == [b"a/1"]
+    await delayed

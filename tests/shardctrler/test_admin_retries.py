@@ -14,35 +14,32 @@ from tests.sim.world import in_world
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-def test_a_request_that_a_later_one_overtakes_is_done_exactly_once(is_applied):
-    @in_world(groups=(1,), shards=1, controllers=1, replicas=1)
-    async def scenario(world):
-        overtaken, marks = asyncio.Event(), {}
+@in_world(groups=(1,), shards=1, controllers=1, replicas=1)
+async def test_a_request_that_a_later_one_overtakes_is_done_exactly_once(world, *, is_applied):
+    overtaken, marks = asyncio.Event(), {}
 
-        async def script(address, method, payload):
-            request = pb.AdminRequest.FromString(payload)
-            marks[request.seq] = request.acked_below
-            if request.seq == 2 and not overtaken.is_set():
-                if is_applied:
-                    await world._dialer.call(address, method, payload, 5)
-                await overtaken.wait()
-                raise Unreachable("the connection broke", was_sent=is_applied)
+    async def script(address, method, payload):
+        request = pb.AdminRequest.FromString(payload)
+        marks[request.seq] = request.acked_below
+        if request.seq == 2 and not overtaken.is_set():
+            if is_applied:
+                await world._dialer.call(address, method, payload, 5)
+            await overtaken.wait()
+            raise Unreachable("the connection broke", was_sent=is_applied)
 
-        client = ControllerClient(world.controllers, Scripted(script, world._dialer), Random(1))
-        (shard,) = (await world.config()).by_id
+    client = ControllerClient(world.controllers, Scripted(script, world._dialer), Random(1))
+    (shard,) = (await world.config()).by_id
 
-        def split(key):
-            return client.admin(pb.AdminRequest(split=pb.SplitShard(shard=shard, key=key)), 30)
+    def split(key):
+        return client.admin(pb.AdminRequest(split=pb.SplitShard(shard=shard, key=key)), 30)
 
-        first = await split(b"z")
-        slow = asyncio.create_task(split(b"m"))
-        await asyncio.sleep(0.2)
-        await client.admin(pb.AdminRequest(set_auto=pb.SetAuto(mode="off")), 30)
-        overtaken.set()
-        assert await slow == first + 1
-        assert await split(b"a") == first + 2 and marks == {1: 1, 2: 2, 3: 2, 4: 4}
-
-    scenario()
+    first = await split(b"z")
+    slow = asyncio.create_task(split(b"m"))
+    await asyncio.sleep(0.2)
+    await client.admin(pb.AdminRequest(set_auto=pb.SetAuto(mode="off")), 30)
+    overtaken.set()
+    assert await slow == first + 1
+    assert await split(b"a") == first + 2 and marks == {1: 1, 2: 2, 3: 2, 4: 4}
 
 
 def test_a_request_that_keeps_expiring_backs_off_and_reports_the_rejection():

@@ -18,7 +18,7 @@ from shardkv.shardctrler.shard_map import Group
 from tests.helpers.waiting import eventually
 from tests.shardctrler.balance_scenes import Scene, disk_at
 from tests.shardctrler.load_reports import MB, START_MS, balancer_of
-from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.soaks import balance_soak
 from tests.sim.world import in_world
 
@@ -222,23 +222,21 @@ def test_the_leader_follows_which_groups_each_change_concerns():
 
 
 @pytest.mark.parametrize("event", ["nothing", "change", "election"])
-def test_a_decision_lets_other_tasks_run_and_is_dropped_if_they_outdate_it(event):
-    async def scenario():
-        scene = Scene(HOT, *[IDLE] * 5)
-        balancer, leader, _ = balancer_of(scene.config, DRY_RUN)
-        balancer._check_leadership()
-        balancer._follow_changes()
-        deciding = asyncio.create_task(balancer._decide_in_steps(scene.statistics()))
-        for _ in range(10):
-            await asyncio.sleep(0)
-        assert not deciding.done()
-        if event == "change":
-            scene.config.apply(planner.move(scene.config, 1, 2))
-        leader.term += event == "election"
-        await deciding
-        assert bool(balancer._decision.operations) == (event == "nothing")
-
-    loop.run(scenario(), 10.0)
+@in_virtual_time(limit=10.0)
+async def test_a_decision_lets_other_tasks_run_and_is_dropped_if_they_outdate_it(event):
+    scene = Scene(HOT, *[IDLE] * 5)
+    balancer, leader, _ = balancer_of(scene.config, DRY_RUN)
+    balancer._check_leadership()
+    balancer._follow_changes()
+    deciding = asyncio.create_task(balancer._decide_in_steps(scene.statistics()))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert not deciding.done()
+    if event == "change":
+        scene.config.apply(planner.move(scene.config, 1, 2))
+    leader.term += event == "election"
+    await deciding
+    assert bool(balancer._decision.operations) == (event == "nothing")
 
 
 def splits_of(shards):
@@ -265,23 +263,20 @@ async def test_any_other_change_of_the_map_ends_a_chain_of_operations(world):
 
 
 @pytest.mark.costly
-def test_a_manual_split_gets_its_turn_between_chains_that_outlast_a_window(monkeypatch):
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=24, auto=ON)
+async def test_a_manual_split_gets_its_turn_between_chains_that_outlast_a_window(world, *, monkeypatch):
     def split_always(statistics):
         last = statistics.config.in_order[-1]
         shards = [shard for shard in statistics.config.in_order if shard.gid == last.gid]
         first, *further = splits_of([shard for shard in shards if shard.contains(shard.start + b"!")])
         return Decision(first, further=tuple(further))
 
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=24, auto=ON)
-    async def scenario(world):
-        leader = await world.leader(0)
-        leader.disk.faults.sync_seconds = (0.1, 0.1)
-        monkeypatch.setattr(rules, "decide", split_always)
-        await eventually(lambda: len(leader.controller.machine.config.by_id) > 26)
-        await world.split(1, b"\1", timeout=10.0)
-        await world.merge(1, timeout=10.0)
-
-    scenario()
+    leader = await world.leader(0)
+    leader.disk.faults.sync_seconds = (0.1, 0.1)
+    monkeypatch.setattr(rules, "decide", split_always)
+    await eventually(lambda: len(leader.controller.machine.config.by_id) > 26)
+    await world.split(1, b"\1", timeout=10.0)
+    await world.merge(1, timeout=10.0)
 
 
 @pytest.mark.costly

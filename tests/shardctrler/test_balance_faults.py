@@ -21,6 +21,7 @@ from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.helpers.cases import cases
+from tests.helpers.runners import on_a_real_loop
 from tests.shardctrler.load_reports import (
     MB,
     UNEVEN,
@@ -31,8 +32,8 @@ from tests.shardctrler.load_reports import (
     two_groups,
     windows_of,
 )
-from tests.sim import loop
 from tests.sim.balance_walk import walk
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.models.balance_model import START_MS, BalanceModel, Load
 
 
@@ -82,21 +83,18 @@ def test_a_broken_group_reports_for_its_own_shards_alone_and_no_more_than_others
 # ---- Leader changes
 
 
-def test_a_reelected_leader_starts_without_statistics() -> None:
+@on_a_real_loop
+async def test_a_reelected_leader_starts_without_statistics() -> None:
     """Its reports from the earlier leadership are stale, even if nothing called the balancer in between."""
-
-    async def lead_twice() -> None:
-        config = four_shards()
-        made, leader, _ = balancer_of(config, OFF)
-        send_reports(made, leader, config, 1)
-        first = made._loads
-        leader.term, leader.at_ms = 3, leader.at_ms + 3_600_000
-        send_reports(made, leader, config, 2)
-        assert made._loads is not None and made._loads is not first
-        assert made._loads.since_ms == leader.at_ms and len(made._loads.windows[1]) == 1
-        await made.stop()
-
-    asyncio.run(lead_twice())
+    config = four_shards()
+    made, leader, _ = balancer_of(config, OFF)
+    send_reports(made, leader, config, 1)
+    first = made._loads
+    leader.term, leader.at_ms = 3, leader.at_ms + 3_600_000
+    send_reports(made, leader, config, 2)
+    assert made._loads is not None and made._loads is not first
+    assert made._loads.since_ms == leader.at_ms and len(made._loads.windows[1]) == 1
+    await made.stop()
 
 
 def test_a_dry_run_logs_an_operation_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -118,62 +116,56 @@ def test_a_dry_run_logs_an_operation_once(caplog: pytest.LogCaptureFixture) -> N
     assert len([record for record in caplog.records if "would" in record.message]) == 1
 
 
-def test_one_operation_is_proposed_at_a_time() -> None:
-    async def act() -> None:
-        config = four_shards()
-        made, leader, _ = balancer_of(config, ON)
-        proposed: list[bytes] = []
+@on_a_real_loop
+async def test_one_operation_is_proposed_at_a_time() -> None:
+    config = four_shards()
+    made, leader, _ = balancer_of(config, ON)
+    proposed: list[bytes] = []
 
-        async def propose(request: bytes) -> bytes:
-            proposed.append(request)
-            await asyncio.sleep(3600)  # The commit takes long.
-            return b""
+    async def propose(request: bytes) -> bytes:
+        proposed.append(request)
+        await asyncio.sleep(3600)  # The commit takes long.
+        return b""
 
-        leader.propose = propose  # type: ignore[attr-defined]
-        for number in range(1, 9):
-            made._decided_at = -100.0
-            send_reports(made, leader, config, number)
-            await asyncio.sleep(0)
-        assert len(proposed) == 1
-        await made.stop()
-
-    asyncio.run(act())
+    leader.propose = propose  # type: ignore[attr-defined]
+    for number in range(1, 9):
+        made._decided_at = -100.0
+        send_reports(made, leader, config, number)
+        await asyncio.sleep(0)
+    assert len(proposed) == 1
+    await made.stop()
 
 
-def test_a_rejected_operation_is_not_proposed_again_at_once() -> None:
-    async def act() -> None:
-        config = four_shards()
-        made, leader, _ = balancer_of(config, ON)
-        proposed: list[float] = []
+@in_virtual_time(limit=100.0)
+async def test_a_rejected_operation_is_not_proposed_again_at_once() -> None:
+    config = four_shards()
+    made, leader, _ = balancer_of(config, ON)
+    proposed: list[float] = []
 
-        async def propose(request: bytes) -> bytes:
-            proposed.append(asyncio.get_running_loop().time())
-            return pb.AdminReply(refusal="Outdated").SerializeToString()
+    async def propose(request: bytes) -> bytes:
+        proposed.append(asyncio.get_running_loop().time())
+        return pb.AdminReply(refusal="Outdated").SerializeToString()
 
-        leader.propose = propose  # type: ignore[attr-defined]
-        for number in range(1, 60):
-            send_reports(made, leader, config, number)
-            await asyncio.sleep(1.0)
-        assert len(proposed) >= 3 and all(after - before >= 10 for before, after in pairwise(proposed))
-        await made.stop()
-
-    loop.run(act(), 100.0)
+    leader.propose = propose  # type: ignore[attr-defined]
+    for number in range(1, 60):
+        send_reports(made, leader, config, number)
+        await asyncio.sleep(1.0)
+    assert len(proposed) >= 3 and all(after - before >= 10 for before, after in pairwise(proposed))
+    await made.stop()
 
 
-def test_each_search_for_cold_shards_begins_where_the_last_one_ended() -> None:
-    async def look() -> None:
-        config = two_groups(b"", *(b"%05d" % number for number in range(1, 2500)))
-        made, leader, _ = balancer_of(config, ON)
-        looked = []
-        for number in range(1, 5):
-            made._decided_at = -100.0
-            send_reports(made, leader, config, number)
-            looked.append(made._merge_cursor)
-        assert b"" < looked[0] < looked[1]
-        assert b"" in looked, "it begins again after the last shard"
-        await made.stop()
-
-    asyncio.run(look())
+@on_a_real_loop
+async def test_each_search_for_cold_shards_begins_where_the_last_one_ended() -> None:
+    config = two_groups(b"", *(b"%05d" % number for number in range(1, 2500)))
+    made, leader, _ = balancer_of(config, ON)
+    looked = []
+    for number in range(1, 5):
+        made._decided_at = -100.0
+        send_reports(made, leader, config, number)
+        looked.append(made._merge_cursor)
+    assert b"" < looked[0] < looked[1]
+    assert b"" in looked, "it begins again after the last shard"
+    await made.stop()
 
 
 # ---- Decisions

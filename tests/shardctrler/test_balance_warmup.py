@@ -1,13 +1,12 @@
 """Tests that the balancer counts as idle only the time in which it has observed a shard."""
 
-import asyncio
-
 import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.modes import DRY_RUN
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.shard_map import Config, Group, Shard
+from tests.helpers.runners import on_a_real_loop
 from tests.shardctrler.load_reports import START_MS, balancer_of
 
 STEP_MS = 10_000
@@ -55,21 +54,17 @@ def before_the_clock_catches_up(cluster):
 @pytest.mark.parametrize(
     "begin", [before_the_first_entry, long_before_the_map_is_rebuilt, before_the_clock_catches_up]
 )
-def test_no_merge_follows_from_time_without_reports_of_the_shards(begin):
-    async def scenario():
-        begin(cluster := Cluster())
-        cluster.machine.config, cluster.machine.known_groups = CONFIG, CONFIG.groups
-        assert cluster.time_until_merge() == OPTIONS.merge_warmup_ms
-        await cluster.balancer.stop()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_no_merge_follows_from_time_without_reports_of_the_shards(begin):
+    begin(cluster := Cluster())
+    cluster.machine.config, cluster.machine.known_groups = CONFIG, CONFIG.groups
+    assert cluster.time_until_merge() == OPTIONS.merge_warmup_ms
+    await cluster.balancer.stop()
 
 
-def test_the_time_before_a_restore_does_not_count():
-    async def scenario():
-        cluster = Cluster()
-        assert cluster.time_until_merge(OPTIONS.merge_warmup_ms) is None
-        assert cluster.time_until_merge(restore_generation=1) == OPTIONS.merge_warmup_ms
-        await cluster.balancer.stop()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_the_time_before_a_restore_does_not_count():
+    cluster = Cluster()
+    assert cluster.time_until_merge(OPTIONS.merge_warmup_ms) is None
+    assert cluster.time_until_merge(restore_generation=1) == OPTIONS.merge_warmup_ms
+    await cluster.balancer.stop()

@@ -23,9 +23,11 @@ from shardkv.wire.util.steps import run_at_once
 from tests.doubles import dialer_double
 from tests.doubles.dialling import Scripted, gone
 from tests.helpers.cases import examples
+from tests.helpers.runners import on_a_real_loop
 from tests.shardctrler.machines import AppliedRequests
 from tests.shardctrler.sample_messages import LONG_ADDRESSES, far_group
 from tests.sim.environment.network import SimDialer
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
 
@@ -184,18 +186,15 @@ BAD_REQUESTS = [
 ]
 
 
-def test_bad_requests_are_rejected_and_change_nothing() -> None:
-    @in_world(groups=(), shards=4)
-    async def scenario(world: World) -> None:
-        await world.controller.admin(join_request(1, 2), 60)
-        before = await world.config()
-        for kind, request in BAD_REQUESTS:
-            with pytest.raises(AdminRefused) as refused:
-                await world.controller.admin(request, 60)
-            assert refused.value.kind == kind, request
-            assert config_to_pb(await world.config()) == config_to_pb(before), request
-
-    scenario()
+@in_world(groups=(), shards=4)
+async def test_bad_requests_are_rejected_and_change_nothing(world: World) -> None:
+    await world.controller.admin(join_request(1, 2), 60)
+    before = await world.config()
+    for kind, request in BAD_REQUESTS:
+        with pytest.raises(AdminRefused) as refused:
+            await world.controller.admin(request, 60)
+        assert refused.value.kind == kind, request
+        assert config_to_pb(await world.config()) == config_to_pb(before), request
 
 
 def test_merging_across_groups_is_rejected() -> None:
@@ -356,34 +355,29 @@ async def test_groups_learn_large_changes_page_by_page(world: World) -> None:
     assert len(learns) > 1 and max(learns) < 2 * page_bytes
 
 
-def test_an_error_names_each_controller_once() -> None:
-    async def main() -> None:
-        client = ControllerClient(["10.0.0.1:1", "10.0.0.2:2"], Scripted(gone), Random(1))
-        with pytest.raises(ControllerUnavailable) as error:
-            await client.query(None, 0.1)
-        expected = (
-            "no controller replied within 0.1 s (10.0.0.1:1: connection refused; 10.0.0.2:2: connection "
-            "refused)"
-        )
-        assert str(error.value) == expected
-
-    asyncio.run(main())
+@on_a_real_loop
+async def test_an_error_names_each_controller_once() -> None:
+    client = ControllerClient(["10.0.0.1:1", "10.0.0.2:2"], Scripted(gone), Random(1))
+    with pytest.raises(ControllerUnavailable) as error:
+        await client.query(None, 0.1)
+    expected = (
+        "no controller replied within 0.1 s (10.0.0.1:1: connection refused; 10.0.0.2:2: connection refused)"
+    )
+    assert str(error.value) == expected
 
 
-def test_an_error_names_the_whole_timeout_of_an_admin_request_that_was_sent_twice() -> None:
+@in_virtual_time
+async def test_an_error_names_the_whole_timeout_of_an_admin_request_that_was_sent_twice() -> None:
     """The first reply only supplies the controllers' time, and arrives when the timeout has nearly passed."""
 
     async def call(address: str, method: str, payload: bytes, timeout: float) -> bytes:
         await asyncio.sleep(9.8)
         return ok_reply(pb.AdminReply(refusal="SessionExpired", clock_ms=1 << 40).SerializeToString())
 
-    async def main() -> None:
-        client = ControllerClient(["10.0.0.1:1"], dialer_double(call), Random(1))
-        with pytest.raises(ControllerUnavailable, match="no controller replied within 10 s"):
-            await client.change(pb.AdminRequest(rebalance=pb.Rebalance()), 10)
-        assert asyncio.get_running_loop().time() == pytest.approx(10)
-
-    run(main())
+    client = ControllerClient(["10.0.0.1:1"], dialer_double(call), Random(1))
+    with pytest.raises(ControllerUnavailable, match="no controller replied within 10 s"):
+        await client.change(pb.AdminRequest(rebalance=pb.Rebalance()), 10)
+    assert asyncio.get_running_loop().time() == pytest.approx(10)
 
 
 def test_an_error_reports_the_rejection_even_if_the_last_attempt_timed_out() -> None:

@@ -9,7 +9,7 @@ import pytest
 from shardkv.shardctrler.client import DISCOVERY_INTERVAL_SECONDS, ControllerClient
 from shardkv.wire.calls import Unreachable, ok_reply
 from tests.doubles import dialer_double
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 
 NODE = "n1:7400"
 CONTROLLERS = ["n1:7401", "n2:7401"]
@@ -25,25 +25,21 @@ def client_of(status):
     return ControllerClient([NODE], dialer_double(call), Random(1))
 
 
-def test_a_node_is_asked_once_in_an_interval_and_its_own_controller_comes_last():
-    async def scenario():
-        client = client_of({"node": {"controllers": CONTROLLERS}})
-        assert await client._controllers_known_to(NODE, 0.0) == []
-        assert await client._controllers_known_to(NODE, 1.0) == ["n2:7401", "n1:7401"]
-        assert set(CONTROLLERS) <= set(client.address_list.with_fallbacks())
-        await asyncio.sleep(0.9 * DISCOVERY_INTERVAL_SECONDS)
-        assert await client._controllers_known_to(NODE, 1.0) == []
-        await asyncio.sleep(0.2 * DISCOVERY_INTERVAL_SECONDS)
-        assert await client._controllers_known_to(NODE, 1.0) == ["n2:7401", "n1:7401"]
-
-    run(scenario())
+@in_virtual_time
+async def test_a_node_is_asked_once_in_an_interval_and_its_own_controller_comes_last():
+    client = client_of({"node": {"controllers": CONTROLLERS}})
+    assert await client._controllers_known_to(NODE, 0.0) == []
+    assert await client._controllers_known_to(NODE, 1.0) == ["n2:7401", "n1:7401"]
+    assert set(CONTROLLERS) <= set(client.address_list.with_fallbacks())
+    await asyncio.sleep(0.9 * DISCOVERY_INTERVAL_SECONDS)
+    assert await client._controllers_known_to(NODE, 1.0) == []
+    await asyncio.sleep(0.2 * DISCOVERY_INTERVAL_SECONDS)
+    assert await client._controllers_known_to(NODE, 1.0) == ["n2:7401", "n1:7401"]
 
 
 @pytest.mark.parametrize("status", [None, {}, {"node": {"controllers": ["n2:7401", "no port"]}}])
-def test_a_node_without_a_valid_list_changes_nothing(status):
-    async def scenario():
-        client = client_of(status)
-        assert await client._controllers_known_to(NODE, 1.0) == []
-        assert client.address_list.with_fallbacks() == (NODE,)
-
-    run(scenario())
+@in_virtual_time
+async def test_a_node_without_a_valid_list_changes_nothing(status):
+    client = client_of(status)
+    assert await client._controllers_known_to(NODE, 1.0) == []
+    assert client.address_list.with_fallbacks() == (NODE,)

@@ -26,6 +26,7 @@ from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Shard
 from shardkv_addons.web.server import heat_json, heat_routes
 from shardkv_ops.cli.shard_map.heat import downsample
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
@@ -302,7 +303,8 @@ def test_no_work_is_lost(one: list[tuple[bytes, float]], other: list[tuple[bytes
     assert math.isclose(2 * sum(work for _, work in mean), sum(work for _, work in one + other))
 
 
-def test_many_browsers_share_one_request_to_the_controllers_and_see_its_rejection() -> None:
+@on_a_real_loop
+async def test_many_browsers_share_one_request_to_the_controllers_and_see_its_rejection() -> None:
     """Page loads must not each cost the controller's leader a heat map, and a rejection must not become an
     error 500.
     """
@@ -315,11 +317,8 @@ def test_many_browsers_share_one_request_to_the_controllers_and_see_its_rejectio
             raise AccessDenied("no")
         return pb.HeatReply(rows=[b""])
 
-    async def look() -> None:
-        data: Any = heat_routes(ask)[1].handler
-        answers = await asyncio.gather(*(data(None) for _ in range(20)))
-        assert asked == [1] and {answer.status for answer in answers} == {200}
-        refused[0] = True
-        assert (await heat_routes(ask)[1].handler(None)).status == 503
-
-    asyncio.run(look())
+    data: Any = heat_routes(ask)[1].handler
+    answers = await asyncio.gather(*(data(None) for _ in range(20)))
+    assert asked == [1] and {answer.status for answer in answers} == {200}
+    refused[0] = True
+    assert (await heat_routes(ask)[1].handler(None)).status == 503

@@ -19,7 +19,7 @@ from shardkv.wire.util.proto_fields import pack_field, unpack_field
 from shardkv.wire.util.steps import BYTES_PER_STEP, ITEMS_PER_STEP, map_batches, run_at_once
 from tests.shardctrler.machines import SHARDS, fresh, large_machine, split
 from tests.sim.checks.raft_files import unpack_state
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 
 
@@ -85,37 +85,33 @@ def test_a_dump_has_the_bytes_of_one_deterministic_encoding():
     assert len(state.auto.done) == 1
 
 
-def test_a_snapshot_has_the_state_of_its_index_although_entries_are_applied_meanwhile():
-    async def scenario():
-        machine = large_machine()
-        before = machine.applied, machine.dump()
-        opening = asyncio.create_task(machine.open_snapshot())
-        while not opening.done():
-            await asyncio.sleep(0)
-            split(machine)
-        assert machine.applied.index >= before[0].index + 2, "the first entry must precede the last step"
-        source = opening.result()
-        assert unpack_state(await source.read(0, source.size)) == before
-
-    run(scenario())
+@in_virtual_time
+async def test_a_snapshot_has_the_state_of_its_index_although_entries_are_applied_meanwhile():
+    machine = large_machine()
+    before = machine.applied, machine.dump()
+    opening = asyncio.create_task(machine.open_snapshot())
+    while not opening.done():
+        await asyncio.sleep(0)
+        split(machine)
+    assert machine.applied.index >= before[0].index + 2, "the first entry must precede the last step"
+    source = opening.result()
+    assert unpack_state(await source.read(0, source.size)) == before
 
 
-def test_an_installation_takes_over_the_whole_state_that_the_verification_has_loaded():
-    async def scenario():
-        leader, follower, checked = large_machine(), fresh(), []
-        leader.membership, leader.in_doubt = b"members", True
-        follower.on_checked = checked.append
-        source = await leader.open_snapshot()
-        sink = follower.open_sink(source.meta)
-        await sink.write(await source.read(0, source.size))
-        await sink.finish()
-        assert follower.dump() == fresh().dump()
-        follower.install(source.meta, sink)
-        assert follower.dump() == leader.dump()
-        differing = {name for name, value in vars(checked[0]).items() if getattr(follower, name) is not value}
-        assert differing == {"_applied", "_durable", "size_bytes"}
-
-    run(scenario())
+@in_virtual_time
+async def test_an_installation_takes_over_the_whole_state_that_the_verification_has_loaded():
+    leader, follower, checked = large_machine(), fresh(), []
+    leader.membership, leader.in_doubt = b"members", True
+    follower.on_checked = checked.append
+    source = await leader.open_snapshot()
+    sink = follower.open_sink(source.meta)
+    await sink.write(await source.read(0, source.size))
+    await sink.finish()
+    assert follower.dump() == fresh().dump()
+    follower.install(source.meta, sink)
+    assert follower.dump() == leader.dump()
+    differing = {name for name, value in vars(checked[0]).items() if getattr(follower, name) is not value}
+    assert differing == {"_applied", "_durable", "size_bytes"}
 
 
 @pytest.mark.costly

@@ -20,6 +20,7 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
 from shardkv.shardctrler.balance.state import BalancerState, OperationRecord
 from shardkv.shardctrler.shard_map import Config, Group, Shard
+from tests.helpers.runners import on_a_real_loop
 from tests.shardctrler.load_reports import (
     HOUR,
     MB,
@@ -199,20 +200,18 @@ def test_a_shard_that_waits_is_left_alone() -> None:
             assert act is None if waits else act is not None and act.kind == kind
 
 
-def test_a_migration_waits_for_another_one_at_a_group_that_has_left() -> None:
-    async def scenario() -> None:
-        config = three_groups()
-        made, leader, machine = balancer_of(config, DRY_RUN)
-        machine.known_groups = config.groups | {9: Group(9, ("g9:1",))}
-        send_reports(made, leader, config, 1)
-        for partners, stuck in (([3], {9}), ([3, 1], set()), ([], {9})):
-            made.report(pb.LoadReport(gid=9, num=2, window_ms=1000, partners=partners, waiting=[1]))
-            assert made._loads is not None
-            absent = made._loads.liveness.excluded(machine.known_groups, leader.at_ms)
-            assert absent.stuck_with(1) == stuck and not absent.stuck_with(2)
-        await made.stop()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_migration_waits_for_another_one_at_a_group_that_has_left() -> None:
+    config = three_groups()
+    made, leader, machine = balancer_of(config, DRY_RUN)
+    machine.known_groups = config.groups | {9: Group(9, ("g9:1",))}
+    send_reports(made, leader, config, 1)
+    for partners, stuck in (([3], {9}), ([3, 1], set()), ([], {9})):
+        made.report(pb.LoadReport(gid=9, num=2, window_ms=1000, partners=partners, waiting=[1]))
+        assert made._loads is not None
+        absent = made._loads.liveness.excluded(machine.known_groups, leader.at_ms)
+        assert absent.stuck_with(1) == stuck and not absent.stuck_with(2)
+    await made.stop()
 
 
 def test_a_group_that_waits_for_another_is_not_busy() -> None:
@@ -407,35 +406,32 @@ def test_a_reelected_leader_does_not_log_that_all_groups_are_back(
     assert len([record.message for record in caplog.records if "not reported" in record.message]) == 2
 
 
-def test_an_unreachable_group_that_has_left_does_not_block_the_balancer() -> None:
+@on_a_real_loop
+async def test_an_unreachable_group_that_has_left_does_not_block_the_balancer() -> None:
     """It was removed because it is down, and its shards cannot arrive."""
-
-    async def scenario() -> None:
-        config = four_shards()
-        made, leader, machine = balancer_of(config, DRY_RUN)
-        machine.known_groups = config.groups | {9: Group(9, ("g9:1",))}
-        for number in range(1, 140):
-            made._decided_at = -100.0
-            leader.at_ms += 1000
-            for gid, partners in ((1, [9]), (2, [])):
-                made.report(
-                    pb.LoadReport(
-                        gid=gid,
-                        num=2,
-                        window_ms=1000,
-                        settled=gid == 2,
-                        partners=partners,
-                        term=1,
-                        number=number,
-                        steady_ms=3_600_000,
-                    )
+    config = four_shards()
+    made, leader, machine = balancer_of(config, DRY_RUN)
+    machine.known_groups = config.groups | {9: Group(9, ("g9:1",))}
+    for number in range(1, 140):
+        made._decided_at = -100.0
+        leader.at_ms += 1000
+        for gid, partners in ((1, [9]), (2, [])):
+            made.report(
+                pb.LoadReport(
+                    gid=gid,
+                    num=2,
+                    window_ms=1000,
+                    settled=gid == 2,
+                    partners=partners,
+                    term=1,
+                    number=number,
+                    steady_ms=3_600_000,
                 )
-            assert ("load reports from group" in str(made.status().waits)) == (
-                number <= OPTIONS.unreachable_after_ms // 1000 + 1
             )
-        await made.stop()
-
-    asyncio.run(scenario())
+        assert ("load reports from group" in str(made.status().waits)) == (
+            number <= OPTIONS.unreachable_after_ms // 1000 + 1
+        )
+    await made.stop()
 
 
 def test_a_group_that_has_just_stopped_gets_nothing() -> None:

@@ -25,35 +25,34 @@ from tests.sim.world import World, in_world
 @pytest.mark.costly
 @pytest.mark.parametrize("has_left", cases([False, True], fast=1))
 @pytest.mark.parametrize("starts_again", cases([False, True], fast=1))
-def test_the_shards_of_a_lost_group_begin_empty_and_all_others_stay(has_left: bool, starts_again: bool) -> None:
-    @in_world(groups=(1, 2, 3))
-    async def scenario(world: World) -> None:
-        values = await fill(world)
-        before = await world.config()
-        world.wipe_group(2)
-        if starts_again:
-            await world.lose_group(2)
-        if has_left:  # An operator would try this first. The other groups then poll the lost one forever.
-            await world.leave(2)
-            await asyncio.sleep(1.0)
-        assert not any(each.server.status().has_lost_groups for each in world.of(0))
-        lines = await give_up(world, 2)
-        assert any(each.server.status().has_lost_groups for each in world.of(0))
-        lost = [shard for shard in before.shards() if shard.gid == 2]
-        assert lost and len(lines) == len(lost) and all("is LOST, and begins empty" in line for line in lines)
-        await world.settle()
-        clerk = world.clerk()
-        for key in KEYS:
-            is_lost = before.lookup(key).gid == 2
-            assert await clerk.get(key) == (None if is_lost else values[key])
-            await clerk.put(key, values[key])
-        await world.start_all()
-        await world.join(2)
-        await world.settle()
-        assert await shards_of(world, 2)
-        await all_there(world, values)
-
-    scenario()
+@in_world(groups=(1, 2, 3))
+async def test_the_shards_of_a_lost_group_begin_empty_and_all_others_stay(
+    world: World, *, has_left: bool, starts_again: bool
+) -> None:
+    values = await fill(world)
+    before = await world.config()
+    world.wipe_group(2)
+    if starts_again:
+        await world.lose_group(2)
+    if has_left:  # An operator would try this first. The other groups then poll the lost one forever.
+        await world.leave(2)
+        await asyncio.sleep(1.0)
+    assert not any(each.server.status().has_lost_groups for each in world.of(0))
+    lines = await give_up(world, 2)
+    assert any(each.server.status().has_lost_groups for each in world.of(0))
+    lost = [shard for shard in before.shards() if shard.gid == 2]
+    assert lost and len(lines) == len(lost) and all("is LOST, and begins empty" in line for line in lines)
+    await world.settle()
+    clerk = world.clerk()
+    for key in KEYS:
+        is_lost = before.lookup(key).gid == 2
+        assert await clerk.get(key) == (None if is_lost else values[key])
+        await clerk.put(key, values[key])
+    await world.start_all()
+    await world.join(2)
+    await world.settle()
+    assert await shards_of(world, 2)
+    await all_there(world, values)
 
 
 @pytest.mark.costly

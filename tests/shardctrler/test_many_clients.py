@@ -21,6 +21,7 @@ from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.util.steps import BYTES_PER_STEP
 from tests.gateway.grpc_world import Context
 from tests.shardctrler.machines import SHARDS, large_machine, split
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.sim.world import in_world
 
@@ -37,49 +38,43 @@ def expected_config(machine, without_shards=False):
     return message
 
 
-def test_callers_share_one_reply_and_only_changed_shards_are_encoded_again(monkeypatch):
-    async def scenario():
-        machine, encoded, encode = large_machine(), [], codec.shard_to_pb
-        replies = MapReplies(machine, ReplyPacer())
-        monkeypatch.setattr(codec, "shard_to_pb", lambda shard: encoded.append(shard) or encode(shard))
-        first, *others = await asyncio.gather(*(replies.reply(LATEST, True) for _ in range(50)))
-        assert all(reply is first for reply in others)
-        split(machine)
-        reply = await replies.reply(LATEST, True)
-        assert len(encoded) == SHARDS + 2
-        assert decoded(reply) == expected_config(machine)
-
-    run(scenario())
+@in_virtual_time
+async def test_callers_share_one_reply_and_only_changed_shards_are_encoded_again(monkeypatch):
+    machine, encoded, encode = large_machine(), [], codec.shard_to_pb
+    replies = MapReplies(machine, ReplyPacer())
+    monkeypatch.setattr(codec, "shard_to_pb", lambda shard: encoded.append(shard) or encode(shard))
+    first, *others = await asyncio.gather(*(replies.reply(LATEST, True) for _ in range(50)))
+    assert all(reply is first for reply in others)
+    split(machine)
+    reply = await replies.reply(LATEST, True)
+    assert len(encoded) == SHARDS + 2
+    assert decoded(reply) == expected_config(machine)
 
 
-def test_each_user_sees_its_own_part_of_the_retention_rule():
-    async def scenario():
-        replies = MapReplies(large_machine(4), ReplyPacer())
-        for sight, seen in [([], [b"a", b"b"]), ([b"a"], [b"a"]), ([b"c"], []), ([], [b"a", b"b"])]:
-            reply = await replies.reply(pb.QueryRequest(latest=True, sight=sight), True)
-            assert decoded(reply).retention.prefixes == seen
-
-    run(scenario())
+@in_virtual_time
+async def test_each_user_sees_its_own_part_of_the_retention_rule():
+    replies = MapReplies(large_machine(4), ReplyPacer())
+    for sight, seen in [([], [b"a", b"b"]), ([b"a"], [b"a"]), ([b"c"], []), ([], [b"a", b"b"])]:
+        reply = await replies.reply(pb.QueryRequest(latest=True, sight=sight), True)
+        assert decoded(reply).retention.prefixes == seen
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("without_shards", [False, True])
-def test_a_change_during_an_encoding_gives_each_caller_the_right_version(without_shards):
-    async def scenario():
-        machine = large_machine()
-        replies = MapReplies(machine, ReplyPacer())
-        whole, before = expected_config(machine), expected_config(machine, without_shards)
-        numbered = pb.QueryRequest(num=before.num, without_shards=without_shards)
-        waiting = asyncio.gather(replies.reply(LATEST, True), replies.reply(numbered, True))
-        await asyncio.sleep(0)
-        split(machine)
-        for request in (pb.QueryRequest(latest=True), pb.QueryRequest(num=before.num + 1)):
-            request.without_shards = without_shards
-            assert decoded(await replies.reply(request, True)) == expected_config(machine, without_shards)
-        assert list(map(decoded, await waiting)) == [whole, before]
-        assert await replies.reply(pb.QueryRequest(num=before.num + 2), True) is None
-
-    run(scenario())
+@in_virtual_time
+async def test_a_change_during_an_encoding_gives_each_caller_the_right_version(without_shards):
+    machine = large_machine()
+    replies = MapReplies(machine, ReplyPacer())
+    whole, before = expected_config(machine), expected_config(machine, without_shards)
+    numbered = pb.QueryRequest(num=before.num, without_shards=without_shards)
+    waiting = asyncio.gather(replies.reply(LATEST, True), replies.reply(numbered, True))
+    await asyncio.sleep(0)
+    split(machine)
+    for request in (pb.QueryRequest(latest=True), pb.QueryRequest(num=before.num + 1)):
+        request.without_shards = without_shards
+        assert decoded(await replies.reply(request, True)) == expected_config(machine, without_shards)
+    assert list(map(decoded, await waiting)) == [whole, before]
+    assert await replies.reply(pb.QueryRequest(num=before.num + 2), True) is None
 
 
 def test_a_query_is_shed_before_its_caller_would_send_it_to_other_controllers():
@@ -109,30 +104,26 @@ async def most_per_iteration(calls):
 
 
 @pytest.mark.parametrize(("size_bytes", "most"), [(0, 32), (REPLY_COST_BYTES, 16), (2 * BYTES_PER_STEP, 1)])
-def test_the_pacer_limits_the_bytes_of_each_iteration(size_bytes, most):
-    async def scenario():
-        pacer = ReplyPacer()
-        assert await most_per_iteration(pacer.admit(size_bytes) for _ in range(100)) == most
-
-    run(scenario())
+@in_virtual_time
+async def test_the_pacer_limits_the_bytes_of_each_iteration(size_bytes, most):
+    pacer = ReplyPacer()
+    assert await most_per_iteration(pacer.admit(size_bytes) for _ in range(100)) == most
 
 
-def test_users_take_turns_at_the_pacer_and_a_cancelled_call_is_skipped():
-    async def scenario():
-        pacer, order = ReplyPacer(), []
+@in_virtual_time
+async def test_users_take_turns_at_the_pacer_and_a_cancelled_call_is_skipped():
+    pacer, order = ReplyPacer(), []
 
-        async def call(owner):
-            OWNER.set(owner)
-            await pacer.admit(BYTES_PER_STEP)
-            order.append(owner)
+    async def call(owner):
+        OWNER.set(owner)
+        await pacer.admit(BYTES_PER_STEP)
+        order.append(owner)
 
-        tasks = [asyncio.create_task(call(owner)) for owner in "aaaacb"]
-        await asyncio.sleep(0)
-        tasks[4].cancel()
-        await asyncio.wait(tasks)
-        assert "".join(order) == "aabaa"
-
-    run(scenario())
+    tasks = [asyncio.create_task(call(owner)) for owner in "aaaacb"]
+    await asyncio.sleep(0)
+    tasks[4].cancel()
+    await asyncio.wait(tasks)
+    assert "".join(order) == "aabaa"
 
 
 @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
@@ -155,30 +146,28 @@ async def test_a_change_of_the_map_wakes_only_the_polls_that_follow_it(world):
     poll.cancel()
 
 
-def test_unread_grpc_replies_hold_back_only_the_queries_of_their_user():
-    async def scenario():
-        class Service:
-            async def Query(self, request, context):
-                return b"map"
+@in_virtual_time
+async def test_unread_grpc_replies_hold_back_only_the_queries_of_their_user():
+    class Service:
+        async def Query(self, request, context):
+            return b"map"
 
-        handlers, is_read = ControllerHandlers(Service(), Random(1)), asyncio.Event()
+    handlers, is_read = ControllerHandlers(Service(), Random(1)), asyncio.Event()
 
-        async def call(owner, is_slow=False):
-            OWNER.set(owner)
-            reply = await handlers.query(LATEST, Context(5))
-            if is_slow:
-                await is_read.wait()
-            return reply
+    async def call(owner, is_slow=False):
+        OWNER.set(owner)
+        reply = await handlers.query(LATEST, Context(5))
+        if is_slow:
+            await is_read.wait()
+        return reply
 
-        slow = asyncio.gather(*(call("a", is_slow=True) for _ in range(QUERY_SLOTS // 2)))
-        with pytest.raises(CallFailed, match="still reading"):
-            await asyncio.create_task(call("a"))
-        assert await asyncio.create_task(call("b")) == b"map"
-        asyncio.get_running_loop().call_later(1, is_read.set)
-        assert await asyncio.create_task(call("a")) == b"map"
-        await slow
-
-    run(scenario())
+    slow = asyncio.gather(*(call("a", is_slow=True) for _ in range(QUERY_SLOTS // 2)))
+    with pytest.raises(CallFailed, match="still reading"):
+        await asyncio.create_task(call("a"))
+    assert await asyncio.create_task(call("b")) == b"map"
+    asyncio.get_running_loop().call_later(1, is_read.set)
+    assert await asyncio.create_task(call("a")) == b"map"
+    await slow
 
 
 @pytest.mark.costly
@@ -223,25 +212,21 @@ class SlowControllers:
 
 
 @pytest.mark.parametrize(("behind", "fetched"), [(0, []), (10, ["page"]), (11, ["page", "map"])])
-def test_one_caller_updates_a_shared_map_for_all(behind, fetched):
-    async def scenario():
-        shared, controllers = SharedMap(), SlowControllers()
-        config = await shared.update(controllers, 5)
-        controllers.num = behind
-        await asyncio.gather(*(shared.update(controllers, 5) for _ in range(3)))
-        assert (config.num, controllers.fetched[1:]) == (behind, fetched)
-
-    run(scenario())
+@in_virtual_time
+async def test_one_caller_updates_a_shared_map_for_all(behind, fetched):
+    shared, controllers = SharedMap(), SlowControllers()
+    config = await shared.update(controllers, 5)
+    controllers.num = behind
+    await asyncio.gather(*(shared.update(controllers, 5) for _ in range(3)))
+    assert (config.num, controllers.fetched[1:]) == (behind, fetched)
 
 
-def test_the_wait_for_another_caller_of_a_shared_map_is_bounded():
-    async def scenario():
-        shared, controllers = SharedMap(), SlowControllers()
-        updates = [shared.update(controllers, timeout) for timeout in (5, 0.5)]
-        results = await asyncio.gather(*updates, return_exceptions=True)
-        assert list(map(type, results)) == [Config, client.ControllerUnavailable]
-
-    run(scenario())
+@in_virtual_time
+async def test_the_wait_for_another_caller_of_a_shared_map_is_bounded():
+    shared, controllers = SharedMap(), SlowControllers()
+    updates = [shared.update(controllers, timeout) for timeout in (5, 0.5)]
+    results = await asyncio.gather(*updates, return_exceptions=True)
+    assert list(map(type, results)) == [Config, client.ControllerUnavailable]
 
 
 def test_the_outline_of_a_change_has_the_same_fields():

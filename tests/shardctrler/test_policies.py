@@ -125,23 +125,18 @@ async def test_an_invalid_rule_and_a_repeated_revocation_are_not_logged(world: W
 
 @pytest.mark.costly
 @pytest.mark.parametrize("policy", [retain, revoke])
-def test_a_rebuilt_map_keeps_a_policy(policy):
-    @in_world(groups=(1,), controllers=1, replicas=1)
-    async def scenario(world: World) -> None:
-        await world.controller.admin(policy(), 60.0)
-        accounts = (await world.leader(CONTROLLER)).controller.machine.accounts
-        # Simulated groups do not fetch the users.
-        (await world.leader(1)).server.host.users_copy = accounts.encode
-        await asyncio.sleep(2)
-        await world.lose_group(CONTROLLER)
-        server = (await world.leader(CONTROLLER)).controller
-        while "plan" not in await world.controller.rebuild((), False, "", 10.0):
-            await asyncio.sleep(1)  # The group must first call the new controller.
-        await rebuild_map(world)
-        assert server.machine.level >= POLICY_LEVEL
-        assert (await world.config()).retention == (RULE if policy is retain else None)
-        assert bool(Accounts.decode(run_at_once(server.machine.export()).accounts).revoked) == (
-            policy is revoke
-        )
-
-    scenario()
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_rebuilt_map_keeps_a_policy(world: World, *, policy):
+    await world.controller.admin(policy(), 60.0)
+    accounts = (await world.leader(CONTROLLER)).controller.machine.accounts
+    # Simulated groups do not fetch the users.
+    (await world.leader(1)).server.host.users_copy = accounts.encode
+    await asyncio.sleep(2)
+    await world.lose_group(CONTROLLER)
+    server = (await world.leader(CONTROLLER)).controller
+    while "plan" not in await world.controller.rebuild((), False, "", 10.0):
+        await asyncio.sleep(1)  # The group must first call the new controller.
+    await rebuild_map(world)
+    assert server.machine.level >= POLICY_LEVEL
+    assert (await world.config()).retention == (RULE if policy is retain else None)
+    assert bool(Accounts.decode(run_at_once(server.machine.export()).accounts).revoked) == (policy is revoke)

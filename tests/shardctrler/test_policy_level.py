@@ -7,14 +7,11 @@ from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
 
-def test_a_cluster_without_nodes_gets_none_at_the_level_above_theirs() -> None:
-    @in_world(groups=(1,), controllers=1, replicas=1)
-    async def scenario(world: World) -> None:
-        server = (await world.leader(CONTROLLER)).controller
-        change = nodes_pb2.NodeChange(nodes=[nodes_pb2.Node(id=1)]).SerializeToString()
-        reply = await server.replica.propose(pb.AdminRequest(nodes=change).SerializeToString())
-        assert "started by hand" in pb.AdminReply.FromString(reply).message
-        assert server.machine.level >= POLICY_LEVEL
-        assert not server.status().has_nodes and not server.machine.nodes.nodes
-
-    scenario()
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_cluster_without_nodes_gets_none_at_the_level_above_theirs(world: World) -> None:
+    server = (await world.leader(CONTROLLER)).controller
+    change = nodes_pb2.NodeChange(nodes=[nodes_pb2.Node(id=1)]).SerializeToString()
+    reply = await server.replica.propose(pb.AdminRequest(nodes=change).SerializeToString())
+    assert "started by hand" in pb.AdminReply.FromString(reply).message
+    assert server.machine.level >= POLICY_LEVEL
+    assert not server.status().has_nodes and not server.machine.nodes.nodes

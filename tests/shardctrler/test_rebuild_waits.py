@@ -40,18 +40,15 @@ async def test_one_command_waits_for_the_groups_to_report_and_to_start(world):
 
 
 @pytest.mark.parametrize(("options", "seconds"), [((), READY_SECONDS), (("--timeout", "5"), 5)])
-def test_the_wait_ends_with_the_last_refusal(options, seconds):
-    @two_groups
-    async def scenario(world):
-        world.kill(world.of(2)[0])
-        await Survivor(world, CONTROLLER).recover()
-        began = world_time()
-        done = await rebuild(world, "--yes", "-o", "json", *options)
-        assert seconds - 1 < world_time() - began < seconds + 3
-        assert done.exit_code == 1 and json.loads(done.stdout)["error"]["kind"] == "UnknownShard"
-        assert "waiting: no group that replies has the keys" in done.stderr
-
-    scenario()
+@two_groups
+async def test_the_wait_ends_with_the_last_refusal(world, *, options, seconds):
+    world.kill(world.of(2)[0])
+    await Survivor(world, CONTROLLER).recover()
+    began = world_time()
+    done = await rebuild(world, "--yes", "-o", "json", *options)
+    assert seconds - 1 < world_time() - began < seconds + 3
+    assert done.exit_code == 1 and json.loads(done.stdout)["error"]["kind"] == "UnknownShard"
+    assert "waiting: no group that replies has the keys" in done.stderr
 
 
 @two_groups
@@ -140,29 +137,26 @@ async def test_a_confirmed_loss_does_not_wait_for_the_first_group_to_give_up_the
 
 
 @pytest.mark.parametrize("loses_more", [False, True])
-def test_a_plan_that_has_changed_is_written_only_if_it_loses_no_more(loses_more):
-    @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
-    async def scenario(world):
-        world.wipe_group(3)
-        await Survivor(world, CONTROLLER).recover()
-        await asyncio.sleep(5)
-        original, interruptions = ControllerClient.rebuild, [world.of(2)[0]]
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
+async def test_a_plan_that_has_changed_is_written_only_if_it_loses_no_more(world, *, loses_more):
+    world.wipe_group(3)
+    await Survivor(world, CONTROLLER).recover()
+    await asyncio.sleep(5)
+    original, interruptions = ControllerClient.rebuild, [world.of(2)[0]]
 
-        async def interrupted(self, addresses, data_is_lost, confirmed, *arguments):
-            if confirmed and interruptions:
-                replica = interruptions.pop()
-                confirmed = "the digest of an earlier plan"
-                if loses_more:
-                    world.kill(replica)
-            return await original(self, addresses, data_is_lost, confirmed, *arguments)
+    async def interrupted(self, addresses, data_is_lost, confirmed, *arguments):
+        if confirmed and interruptions:
+            replica = interruptions.pop()
+            confirmed = "the digest of an earlier plan"
+            if loses_more:
+                world.kill(replica)
+        return await original(self, addresses, data_is_lost, confirmed, *arguments)
 
-        with mock.patch.object(ControllerClient, "rebuild", interrupted):
-            done = await rebuild(world, "--yes", "--data-is-lost")
-        assert done.exit_code == int(loses_more), done.output
-        assert ("the plan has changed" in done.stderr.splitlines()[-1]) or not loses_more
-        assert world.of(CONTROLLER)[0].controller.machine.in_doubt == loses_more
-
-    scenario()
+    with mock.patch.object(ControllerClient, "rebuild", interrupted):
+        done = await rebuild(world, "--yes", "--data-is-lost")
+    assert done.exit_code == int(loses_more), done.output
+    assert ("the plan has changed" in done.stderr.splitlines()[-1]) or not loses_more
+    assert world.of(CONTROLLER)[0].controller.machine.in_doubt == loses_more
 
 
 @two_groups

@@ -65,36 +65,35 @@ async def lose_group_3(world: World) -> None:
 
 
 @pytest.mark.parametrize("command", ["move", "leave", "join", "rebalance"])
-def test_a_redirected_shard_arrives_although_its_first_target_is_down(command: str) -> None:
-    @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
-    async def scenario(world: World) -> None:
-        machine = world.of(0)[0].controller.machine
-        await world.split(1, b"1")  # The key is now in the shard with the highest id, which moves first.
-        await world.settle()
-        await world.clerk().put(KEY, b"0")
-        await world.crash(world.of(3)[0])
-        await world.move(4, 3)
-        if command == "rebalance":
-            await world.move(2, 3)
-        use_preflight(world)
-        match command:
-            case "move":
-                await world.move(4, 2)
-            case "leave":
-                await world.leave(3)
-            case "join":
-                await world.join(4)
-            case "rebalance":
-                await world.controller.admin(pb.AdminRequest(rebalance={}), 60)
-        await asyncio.sleep(3)
-        owner = machine.config.by_id[4].gid
-        assert owner != 3 and state_at(world, owner, 4) == {State.SERVING}
-        await assert_available(world)
-        await world.start_all()
-        await world.settle()
-        await assert_available(world)
-
-    scenario()
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
+async def test_a_redirected_shard_arrives_although_its_first_target_is_down(
+    world: World, *, command: str
+) -> None:
+    machine = world.of(0)[0].controller.machine
+    await world.split(1, b"1")  # The key is now in the shard with the highest id, which moves first.
+    await world.settle()
+    await world.clerk().put(KEY, b"0")
+    await world.crash(world.of(3)[0])
+    await world.move(4, 3)
+    if command == "rebalance":
+        await world.move(2, 3)
+    use_preflight(world)
+    match command:
+        case "move":
+            await world.move(4, 2)
+        case "leave":
+            await world.leave(3)
+        case "join":
+            await world.join(4)
+        case "rebalance":
+            await world.controller.admin(pb.AdminRequest(rebalance={}), 60)
+    await asyncio.sleep(3)
+    owner = machine.config.by_id[4].gid
+    assert owner != 3 and state_at(world, owner, 4) == {State.SERVING}
+    await assert_available(world)
+    await world.start_all()
+    await world.settle()
+    await assert_available(world)
 
 
 @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3, compact_bytes=64 << 20)
@@ -179,18 +178,17 @@ async def test_a_chained_shard_can_return_but_not_go_to_a_group_that_waits_for_i
 
 
 @pytest.mark.parametrize("owners", [(2,), (2, 1), (2, 4), (2, 3), (2, 3, 1), (2, 1, 2), (1, 3, 2), (2, 4, 2)])
-def test_a_shard_that_was_moved_on_from_a_lost_group_keeps_its_keys(owners: tuple[int, ...]) -> None:
-    @four_groups
-    async def scenario(world: World) -> None:
-        await stall(world, *owners)
-        await lose_group_3(world)
-        await world.move(1, 2)
-        await world.settle()
-        await world.restart(world.of(1)[0])
-        await world.restart(world.of(2)[0])
-        await assert_available(world)
-
-    scenario()
+@four_groups
+async def test_a_shard_that_was_moved_on_from_a_lost_group_keeps_its_keys(
+    world: World, *, owners: tuple[int, ...]
+) -> None:
+    await stall(world, *owners)
+    await lose_group_3(world)
+    await world.move(1, 2)
+    await world.settle()
+    await world.restart(world.of(1)[0])
+    await world.restart(world.of(2)[0])
+    await assert_available(world)
 
 
 @four_groups
@@ -222,48 +220,43 @@ async def test_a_group_that_learns_the_map_late_does_not_begin_empty(world: Worl
 
 @pytest.mark.parametrize("owners", [(), (2,), (2, 4)])
 @pytest.mark.parametrize("pause", [0, 0.2])
-def test_a_repeated_loss_changes_nothing(owners: tuple[int, ...], pause: float) -> None:
-    @four_groups
-    async def scenario(world: World) -> None:
-        await stall(world, *owners)
-        world.wipe_group(3)
-        await asyncio.sleep(15)
-        leave = ("admin", "leave", "3", "--data-is-lost", "--yes")
-        assert not (await Console(world).type(*leave)).exit_code
-        num = (await world.config()).num
-        await asyncio.sleep(pause)
-        await Console(world).type(*leave)
-        await asyncio.sleep(30)
-        assert (await world.config()).num == num
-        assert [gid for gid in (1, 2, 4) if State.SERVING in state_at(world, gid, 1)] == [1]
-        await assert_available(world)
-
-    scenario()
+@four_groups
+async def test_a_repeated_loss_changes_nothing(world: World, *, owners: tuple[int, ...], pause: float) -> None:
+    await stall(world, *owners)
+    world.wipe_group(3)
+    await asyncio.sleep(15)
+    leave = ("admin", "leave", "3", "--data-is-lost", "--yes")
+    assert not (await Console(world).type(*leave)).exit_code
+    num = (await world.config()).num
+    await asyncio.sleep(pause)
+    await Console(world).type(*leave)
+    await asyncio.sleep(30)
+    assert (await world.config()).num == num
+    assert [gid for gid in (1, 2, 4) if State.SERVING in state_at(world, gid, 1)] == [1]
+    await assert_available(world)
 
 
 @pytest.mark.parametrize("owners", [(), (2,), (2, 1), (2, 4), (2, 3, 1)])
-def test_a_loss_that_an_earlier_release_has_logged_keeps_its_effect(owners: tuple[int, ...]) -> None:
+@four_groups
+async def test_a_loss_that_an_earlier_release_has_logged_keeps_its_effect(
+    world: World, *, owners: tuple[int, ...]
+) -> None:
     """Such an entry moves the shard back to its source, and voids the moves that wait behind the lost group."""
-
-    @four_groups
-    async def scenario(world: World) -> None:
-        await stall(world, *owners)
-        world.wipe_group(3)
-        config, server = await world.config(), world.of(0)[0].controller
-        source, lost = config.groups[1], config.groups[3]
-        moves = tuple(Move(id, config.by_id[id].start, config.by_id[id].end, lost, source) for id in (1, 3))
-        epoch = world.of(1)[0].group.machine.ownership.find(1).epoch
-        voided = (VoidedChain(1, epoch),) if owners else ()
-        change = change_to_pb(Change(config.num + 1, left=(3,), moves=moves, voided=voided))
-        loss = pb.Loss(num=config.num, change=change, lost=[pb.Claim(gid=3, joined=lost.joined)])
-        await server.replica.propose(pb.AdminRequest(loss=loss).SerializeToString())
-        await world.settle()
-        for gid in (0, 1, 2, 4):
-            await world.restart(world.of(gid)[0])
-        await assert_available(world)
-        assert [gid for gid in (1, 2, 4) if State.SERVING in state_at(world, gid, 1)] == [1]
-
-    scenario()
+    await stall(world, *owners)
+    world.wipe_group(3)
+    config, server = await world.config(), world.of(0)[0].controller
+    source, lost = config.groups[1], config.groups[3]
+    moves = tuple(Move(id, config.by_id[id].start, config.by_id[id].end, lost, source) for id in (1, 3))
+    epoch = world.of(1)[0].group.machine.ownership.find(1).epoch
+    voided = (VoidedChain(1, epoch),) if owners else ()
+    change = change_to_pb(Change(config.num + 1, left=(3,), moves=moves, voided=voided))
+    loss = pb.Loss(num=config.num, change=change, lost=[pb.Claim(gid=3, joined=lost.joined)])
+    await server.replica.propose(pb.AdminRequest(loss=loss).SerializeToString())
+    await world.settle()
+    for gid in (0, 1, 2, 4):
+        await world.restart(world.of(gid)[0])
+    await assert_available(world)
+    assert [gid for gid in (1, 2, 4) if State.SERVING in state_at(world, gid, 1)] == [1]
 
 
 @four_groups
@@ -275,50 +268,45 @@ async def test_a_shard_that_was_split_behind_a_lost_group_keeps_its_keys(world: 
 
 
 @pytest.mark.parametrize("is_passed_on", [False, True])
-def test_a_source_that_returns_yields_to_a_later_group_that_has_begun_empty(is_passed_on: bool) -> None:
+@four_groups
+async def test_a_source_that_returns_yields_to_a_later_group_that_has_begun_empty(
+    world: World, *, is_passed_on: bool
+) -> None:
     """The source had left and was down at the first loss, which version 0.11 ignored."""
-
-    @four_groups
-    async def scenario(world: World) -> None:
-        await stall(world, 2)
-        await world.leave(1)
-        (source,) = world.of(1)
-        await world.crash(source)
-        world.invariants.forget(1)
-        world.wipe_group(3)
-        with pytest.MonkeyPatch.context() as patch:
-            a_loss_ignores_silent_departed_groups(patch)
-            await give_up(world, 3)
-        await world.settle()
-        if is_passed_on:
-            await world.move(1, 4)
-        await world.clerk().put(KEY, b"7")
-        await world.join(1)
-        world.invariants._check_shards = lambda *_: None  # The source serves again until the repair.
-        await world.start(source)
-        await asyncio.sleep(3)
-        assert any("Group 1 DELETES its copy" in line for line in await give_up(world, 3))
-        await world.settle()
-        assert await world.clerk().get(KEY) == b"7"
-
-    scenario()
+    await stall(world, 2)
+    await world.leave(1)
+    (source,) = world.of(1)
+    await world.crash(source)
+    world.invariants.forget(1)
+    world.wipe_group(3)
+    with pytest.MonkeyPatch.context() as patch:
+        a_loss_ignores_silent_departed_groups(patch)
+        await give_up(world, 3)
+    await world.settle()
+    if is_passed_on:
+        await world.move(1, 4)
+    await world.clerk().put(KEY, b"7")
+    await world.join(1)
+    world.invariants._check_shards = lambda *_: None  # The source serves again until the repair.
+    await world.start(source)
+    await asyncio.sleep(3)
+    assert any("Group 1 DELETES its copy" in line for line in await give_up(world, 3))
+    await world.settle()
+    assert await world.clerk().get(KEY) == b"7"
 
 
 @pytest.mark.parametrize("is_checked", [False, True])
-def test_a_frozen_shard_survives_the_loss_of_its_target(is_checked: bool) -> None:
-    @in_world(groups=(1, 2, 3), controllers=1, replicas=1)
-    async def scenario(world: World) -> None:
-        shard, keys, values = await freeze(world)
-        world.wipe_group(2)
-        if is_checked:
-            use_preflight(world)
-        await world.move(shard, 3)
-        await asyncio.sleep(1)
-        await give_up(world, 2)
-        await world.settle()
-        assert await world.clerk().get(keys[1]) == values[keys[1]]
-
-    scenario()
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1)
+async def test_a_frozen_shard_survives_the_loss_of_its_target(world: World, *, is_checked: bool) -> None:
+    shard, keys, values = await freeze(world)
+    world.wipe_group(2)
+    if is_checked:
+        use_preflight(world)
+    await world.move(shard, 3)
+    await asyncio.sleep(1)
+    await give_up(world, 2)
+    await world.settle()
+    assert await world.clerk().get(keys[1]) == values[keys[1]]
 
 
 @pytest.mark.parametrize("seed", cases(range(10), fast=3))
@@ -439,21 +427,18 @@ async def test_a_refusal_after_the_cancelled_move_reports_that_the_map_has_chang
 
 
 @pytest.mark.parametrize("obstacle", ["moved on", "split", "source has left"])
-def test_the_command_reassigns_at_once_what_no_move_can_return(obstacle: str) -> None:
-    @four_groups
-    async def scenario(world: World) -> None:
-        await stall(world, *([2, 1] if obstacle == "moved on" else []))
-        if obstacle == "split":
-            await world.split(1, b"1", force=True)
-        elif obstacle == "source has left":
-            await world.leave(1)
-        world.wipe_group(3)
-        done = await Console(world).type(*LEAVE_3, "--yes")
-        assert not done.exit_code and "cancelled" not in done.output, done.output
-        await world.settle()
-        await assert_available(world)
-
-    scenario()
+@four_groups
+async def test_the_command_reassigns_at_once_what_no_move_can_return(world: World, *, obstacle: str) -> None:
+    await stall(world, *([2, 1] if obstacle == "moved on" else []))
+    if obstacle == "split":
+        await world.split(1, b"1", force=True)
+    elif obstacle == "source has left":
+        await world.leave(1)
+    world.wipe_group(3)
+    done = await Console(world).type(*LEAVE_3, "--yes")
+    assert not done.exit_code and "cancelled" not in done.output, done.output
+    await world.settle()
+    await assert_available(world)
 
 
 @four_groups

@@ -101,19 +101,16 @@ def test_an_outdated_placement_leaves_no_shard_at_a_leaving_group() -> None:
 
 
 @pytest.mark.costly
-def test_a_join_does_not_gather_the_busy_shards() -> None:
-    @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=12, auto="dry-run")
-    async def scenario(world: World) -> None:
-        machine = world.of(0)[0].controller.machine
-        await read_for_a_while(world, [4, 8, 12])
-        num = await world.join(4)
-        await world.settle()
-        owners = await owners_in(world)
-        assert [owners[shard] for shard in (4, 8, 12)] == [1, 2, 3]
-        assert set(Counter(owners.values()).values()) == {3} and not machine.auto.pinned
-        assert machine.config.num == num
-
-    scenario()
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=12, auto="dry-run")
+async def test_a_join_does_not_gather_the_busy_shards(world: World) -> None:
+    machine = world.of(0)[0].controller.machine
+    await read_for_a_while(world, [4, 8, 12])
+    num = await world.join(4)
+    await world.settle()
+    owners = await owners_in(world)
+    assert [owners[shard] for shard in (4, 8, 12)] == [1, 2, 3]
+    assert set(Counter(owners.values()).values()) == {3} and not machine.auto.pinned
+    assert machine.config.num == num
 
 
 @pytest.mark.costly
@@ -127,22 +124,19 @@ async def test_a_leave_divides_the_load_of_its_group(world: World) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("is_uneven", [False, True])
-def test_a_join_undoes_an_unfinished_leave(is_uneven: bool) -> None:
-    @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=6, compact_bytes=64 << 20)
-    async def scenario(world: World) -> None:
-        if is_uneven:  # The leave then also moves a shard from group 2 to group 3.
-            await world.move(5, 2)
-            await world.move(6, 2)
-            await world.settle()
-        await fill_and_slow_down(world, empty=[1])
-        before = await owners_in(world)
-        await world.leave(1)
-        await asyncio.sleep(1)
-        await world.join(1)
-        assert await owners_in(world) == before
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=6, compact_bytes=64 << 20)
+async def test_a_join_undoes_an_unfinished_leave(world: World, *, is_uneven: bool) -> None:
+    if is_uneven:  # The leave then also moves a shard from group 2 to group 3.
+        await world.move(5, 2)
+        await world.move(6, 2)
         await world.settle()
-
-    scenario()
+    await fill_and_slow_down(world, empty=[1])
+    before = await owners_in(world)
+    await world.leave(1)
+    await asyncio.sleep(1)
+    await world.join(1)
+    assert await owners_in(world) == before
+    await world.settle()
 
 
 @pytest.mark.costly
@@ -165,31 +159,25 @@ async def test_a_join_after_a_finished_leave_gives_even_shares(world: World) -> 
     assert (await world.config()).counts() == {1: 2, 2: 2}
 
 
-def test_only_the_leader_chooses_a_placement() -> None:
-    @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
-    async def scenario(world: World) -> None:
-        request = pb.AdminRequest(rebalance={}, placement={"shards": [1], "gids": [2]})
-        machine = world.of(0)[0].controller.machine
-        assert machine.plan_change(request) is not None
-        await world.controller.admin(request, 60)
-        assert await owners_in(world) == {1: 1, 2: 2}
-
-    scenario()
+@in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
+async def test_only_the_leader_chooses_a_placement(world: World) -> None:
+    request = pb.AdminRequest(rebalance={}, placement={"shards": [1], "gids": [2]})
+    machine = world.of(0)[0].controller.machine
+    assert machine.plan_change(request) is not None
+    await world.controller.admin(request, 60)
+    assert await owners_in(world) == {1: 1, 2: 2}
 
 
 @pytest.mark.costly
-def test_a_group_that_the_nodes_create_does_not_gather_the_busy_shards() -> None:
-    @with_nodes(slots=(2, 2, 2), shards=6, auto="on")
-    async def scenario(world: NodeWorld) -> None:
-        await world.set_auto("dry-run")
-        before = await owners_in(world)
-        await world.controller.admin(pb.AdminRequest(pin={"shard": 1, "pinned": True}), 60)
-        await read_for_a_while(world, [3, 6])
-        for _ in range(3):
-            world.add_node(1)
-        await world.until(lambda: len(world.of(3)) == 3)
-        await world.rest()
-        owners = await owners_in(world)
-        assert 3 in owners.values() and all(owners[shard] == before[shard] for shard in (1, 3, 6))
-
-    scenario()
+@with_nodes(slots=(2, 2, 2), shards=6, auto="on")
+async def test_a_group_that_the_nodes_create_does_not_gather_the_busy_shards(world: NodeWorld) -> None:
+    await world.set_auto("dry-run")
+    before = await owners_in(world)
+    await world.controller.admin(pb.AdminRequest(pin={"shard": 1, "pinned": True}), 60)
+    await read_for_a_while(world, [3, 6])
+    for _ in range(3):
+        world.add_node(1)
+    await world.until(lambda: len(world.of(3)) == 3)
+    await world.rest()
+    owners = await owners_in(world)
+    assert 3 in owners.values() and all(owners[shard] == before[shard] for shard in (1, 3, 6))

@@ -76,13 +76,10 @@ def test_mistaken_names_and_files_select_nothing(tmp_path: Path) -> None:
             read_given(tmp_path / name)
 
 
-def test_a_backup_keeps_revocations() -> None:
-    @in_world(groups=(1,), controllers=1, replicas=1)
-    async def scenario(world: World) -> None:
-        server = (await world.leader(CONTROLLER)).controller
-        await world.controller.admin(pb.AdminRequest(revoke=request(2).SerializeToString()), 60.0)
-        lines = await restore_revocations(world.controller, request(1).certificates, None, 60.0)
-        assert lines == ("restored 1 revocation", "") and server.machine.level >= POLICY_LEVEL
-        assert len(Accounts.decode(run_at_once(server.machine.export()).accounts).revoked) == 2
-
-    scenario()
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_backup_keeps_revocations(world: World) -> None:
+    server = (await world.leader(CONTROLLER)).controller
+    await world.controller.admin(pb.AdminRequest(revoke=request(2).SerializeToString()), 60.0)
+    lines = await restore_revocations(world.controller, request(1).certificates, None, 60.0)
+    assert lines == ("restored 1 revocation", "") and server.machine.level >= POLICY_LEVEL
+    assert len(Accounts.decode(run_at_once(server.machine.export()).accounts).revoked) == 2

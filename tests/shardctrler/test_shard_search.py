@@ -14,6 +14,7 @@ from shardkv.shardctrler.shard_map import Change, Config, Group, Merge, Move, Sh
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import Members, ReplicaStatus, ShardStatus
 from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 
 GROUPS = {gid: Group(gid, (f"g{gid}:1",)) for gid in range(1, 151)}
@@ -132,20 +133,18 @@ def test_a_previous_owner_is_asked_with_a_backoff_until_it_has_handed_the_keys_o
 
 
 @pytest.mark.parametrize("event", ["a further shard", "a pause"])
-def test_a_search_starts_over(cluster, event):
-    async def scenario():
-        cluster.move(1, 2)
-        router = cluster.router()
-        cluster.rows[1] = {} if event == "a pause" else None
-        await search(router, 10)
-        cluster.rows[1] = {1: LENDING}
-        if event == "a pause":
-            await asyncio.sleep(shard_search.IDLE_SECONDS)
-        else:
-            cluster.move(2, 2)
-        assert await search(router, 0.7) == 1
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_a_search_starts_over(cluster, event):
+    cluster.move(1, 2)
+    router = cluster.router()
+    cluster.rows[1] = {} if event == "a pause" else None
+    await search(router, 10)
+    cluster.rows[1] = {1: LENDING}
+    if event == "a pause":
+        await asyncio.sleep(shard_search.IDLE_SECONDS)
+    else:
+        cluster.move(2, 2)
+    assert await search(router, 0.7) == 1
 
 
 def test_a_late_redirect_does_not_replace_what_a_search_has_found(cluster):
@@ -182,30 +181,26 @@ def test_previous_owners_are_traced_through_splits_and_merges(cluster, max_reply
 
 
 @pytest.mark.parametrize(("rejecting", "routed"), [(3, 4), (2, 1)])
-def test_only_redirects_that_keep_leading_to_further_ones_start_a_search(cluster, rejecting, routed):
-    async def scenario():
-        cluster.move(1, 2, 3)
-        cluster.rows[1] = {1: LENDING}
-        router = cluster.router()
-        for _ in range(3):
-            assert not cluster.asked_at
-            router.on_wrong_group(1, rejecting, 4, GROUPS[4].addresses)
-            await asyncio.sleep(1)
-        assert router.lookup(b"a")[1] == routed
-        cluster.asked_at.clear()
-        router.on_wrong_group(1, routed, 2, GROUPS[2].addresses)
+@in_virtual_time
+async def test_only_redirects_that_keep_leading_to_further_ones_start_a_search(cluster, rejecting, routed):
+    cluster.move(1, 2, 3)
+    cluster.rows[1] = {1: LENDING}
+    router = cluster.router()
+    for _ in range(3):
+        assert not cluster.asked_at
+        router.on_wrong_group(1, rejecting, 4, GROUPS[4].addresses)
         await asyncio.sleep(1)
-        assert not cluster.asked_at, "a single redirect has started a search"
+    assert router.lookup(b"a")[1] == routed
+    cluster.asked_at.clear()
+    router.on_wrong_group(1, routed, 2, GROUPS[2].addresses)
+    await asyncio.sleep(1)
+    assert not cluster.asked_at, "a single redirect has started a search"
 
-    loop.run(scenario())
 
-
-def test_the_owner_is_asked_if_the_group_of_a_redirect_fails(cluster):
-    async def scenario():
-        cluster.move(1, 2)
-        cluster.rows[2] = {1: ShardStatus(state="SERVING")}
-        router = cluster.router()
-        router.on_wrong_group(1, 2, 1, GROUPS[1].addresses)
-        assert await search(router, 0.1) == 2
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_the_owner_is_asked_if_the_group_of_a_redirect_fails(cluster):
+    cluster.move(1, 2)
+    cluster.rows[2] = {1: ShardStatus(state="SERVING")}
+    router = cluster.router()
+    router.on_wrong_group(1, 2, 1, GROUPS[1].addresses)
+    assert await search(router, 0.1) == 2

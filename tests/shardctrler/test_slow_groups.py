@@ -307,12 +307,9 @@ async def with_a_tenth_of_the_cpu(process: Process) -> None:
     ("slow_down", "why"),
     [(with_a_slow_disk, "a write takes"), (with_a_tenth_of_the_cpu, "calls wait")],
 )
-def test_a_slow_group_loses_its_shards_one_by_one(slow_down, why) -> None:
-    @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=9, auto=ON)
-    async def scenario(world: World) -> None:
-        await becomes_slow_and_recovers(world, slow_down, why)
-
-    scenario()
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=9, auto=ON)
+async def test_a_slow_group_loses_its_shards_one_by_one(world: World, *, slow_down, why) -> None:
+    await becomes_slow_and_recovers(world, slow_down, why)
 
 
 @pytest.mark.costly

@@ -95,33 +95,30 @@ def admin(name):
     ],
     ids=["removal", "demotion", "new token", "no token"],
 )
-def test_a_renewal_that_fails_is_reported_until_a_later_leader_has_made_it(operation):
-    @in_world(groups=(1,))
-    async def scenario(world):
-        with Cluster(world) as cluster:
-            await cluster.add_admins()
-            old, cluster.can_renew = cluster.secret, False
-            assert "a node does not reply" in await cluster.change(**operation)
-            try:
-                repeated = await cluster.change(**operation)
-            except AdminRefused as error:
-                repeated = str(error)
-            assert "The old secret keeps an admin's permissions" in repeated
-            assert not await cluster.change(set_user=admin("bob")), "another user's change is complete"
+@in_world(groups=(1,))
+async def test_a_renewal_that_fails_is_reported_until_a_later_leader_has_made_it(world, *, operation):
+    with Cluster(world) as cluster:
+        await cluster.add_admins()
+        old, cluster.can_renew = cluster.secret, False
+        assert "a node does not reply" in await cluster.change(**operation)
+        try:
+            repeated = await cluster.change(**operation)
+        except AdminRefused as error:
+            repeated = str(error)
+        assert "The old secret keeps an admin's permissions" in repeated
+        assert not await cluster.change(set_user=admin("bob")), "another user's change is complete"
 
-            world.kill(next(each for each in world.of(CONTROLLER) if each.server.replica.is_leader))
-            await asyncio.sleep(30)
-            assert cluster.secret == old
-            cluster.can_renew = True
-            await asyncio.sleep(15)
-            renewed = cluster.secret
-            assert renewed != old
-            if "set_user" in operation:
-                assert not await cluster.change(**operation)
-            await asyncio.sleep(30)
-            assert cluster.secret == renewed
-
-    scenario()
+        world.kill(next(each for each in world.of(CONTROLLER) if each.server.replica.is_leader))
+        await asyncio.sleep(30)
+        assert cluster.secret == old
+        cluster.can_renew = True
+        await asyncio.sleep(15)
+        renewed = cluster.secret
+        assert renewed != old
+        if "set_user" in operation:
+            assert not await cluster.change(**operation)
+        await asyncio.sleep(30)
+        assert cluster.secret == renewed
 
 
 @in_world(groups=(1,))
@@ -386,20 +383,17 @@ async def test_the_secret_of_a_decommissioned_node_is_renewed_once_that_is_possi
 
 @pytest.mark.costly
 @pytest.mark.parametrize("serial", [0, 3], ids=["secret", "certificate"])
-def test_a_machine_with_a_new_disk_keeps_its_credentials(serial):
-    @with_nodes(slots=(1, 1, 1, 1))
-    async def scenario(world):
-        certify(world.nodes, *((1, 2, 4, 3) if serial else (0, 0, 0, 0)))
-        await world.rest()
-        node = world.nodes[3]
-        old_id = node.agent.node.id
-        world.wipe_node(node)
-        await world.until(lambda: len(world.table.nodes) == 5)
-        certify([node], serial)
-        await asyncio.sleep(10)
-        with Cluster(world, has_secret=not serial) as cluster:
-            await world.admin(decommission=f"{old_id:016x}")
-            await world.until(lambda: world.table.nodes[old_id].access == Node.SHARED)
-            assert not cluster.accounts.revoked
-
-    scenario()
+@with_nodes(slots=(1, 1, 1, 1))
+async def test_a_machine_with_a_new_disk_keeps_its_credentials(world, *, serial):
+    certify(world.nodes, *((1, 2, 4, 3) if serial else (0, 0, 0, 0)))
+    await world.rest()
+    node = world.nodes[3]
+    old_id = node.agent.node.id
+    world.wipe_node(node)
+    await world.until(lambda: len(world.table.nodes) == 5)
+    certify([node], serial)
+    await asyncio.sleep(10)
+    with Cluster(world, has_secret=not serial) as cluster:
+        await world.admin(decommission=f"{old_id:016x}")
+        await world.until(lambda: world.table.nodes[old_id].access == Node.SHARED)
+        assert not cluster.accounts.revoked

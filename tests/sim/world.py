@@ -55,6 +55,7 @@ from shardkv_ops.process.serving.wiring import (
     build_group_server,
     open_replica,
 )
+from tests.helpers.runners import run_with
 from tests.sim import loop
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.checks.invariants import Invariants
@@ -579,25 +580,21 @@ class World(Inspection):
 
 def in_world(
     groups: Iterable[int] = (1, 2), seed: int = 0, limit: float = 5000.0, **settings: object
-) -> Callable[[Callable[[World], Awaitable[None]]], Callable[[], None]]:
+) -> Callable[[Callable[[World], Awaitable[None]]], Callable[..., None]]:
     """Turn an async scenario for a cluster with these groups joined into a test."""
 
-    def decorate(scenario: Callable[[World], Awaitable[None]]) -> Callable[[], None]:
-        def test() -> None:
-            async def main() -> None:
-                world = World(seed, Settings(**settings))  # type: ignore[arg-type]
-                await world.start_all()
-                if groups:
-                    await world.join(*groups)
-                    await world.settle()
-                try:
-                    await scenario(world)
-                finally:
-                    await world.close()
+    def run_scenario(scenario: Callable[[World], Awaitable[None]]) -> None:
+        async def main() -> None:
+            world = World(seed, Settings(**settings))  # type: ignore[arg-type]
+            await world.start_all()
+            if groups:
+                await world.join(*groups)
+                await world.settle()
+            try:
+                await scenario(world)
+            finally:
+                await world.close()
 
-            loop.run(main(), limit)
+        loop.run(main(), limit)
 
-        test.__name__, test.__doc__ = scenario.__name__, scenario.__doc__
-        return test
-
-    return decorate
+    return run_with(run_scenario)

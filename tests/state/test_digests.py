@@ -28,6 +28,7 @@ from shardkv_ops.observe.collecting.consistency_check import (
     StartedCheck,
     find_outliers,
 )
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, LOST, entry, learn, member, write
 
@@ -150,25 +151,24 @@ def test_digests_do_not_depend_on_the_engine_or_on_which_entries_are_applied_tog
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_a_check_sees_the_state_at_its_entry_whatever_shares_its_batch(tmp_path: Path, engine: str) -> None:
+@on_a_real_loop
+async def test_a_check_sees_the_state_at_its_entry_whatever_shares_its_batch(
+    tmp_path: Path, engine: str
+) -> None:
     """The digest includes the write just before the check, and not the write just after it."""
-
-    async def scenario() -> None:
-        machine = member(ENGINES[engine](tmp_path))
-        checks = Checks(machine)
-        machine.apply(history())
-        moment = checks.acquire_view(ID)
-        assert moment.view.applied.index == CHECKED_AT
-        held = dict(moment.view.scan(b""))
-        before = member(ENGINES["memory"](tmp_path))
-        before.apply(history()[:CHECKED_AT])
-        assert held == dict(before.engine.scan(b"", b"\xff"))
-        assert machine.engine.get(b"dk0") == b"later" != held[b"dk0"]
-        moment.release()
-        await checks.stop()
-        machine.close()
-
-    asyncio.run(scenario())
+    machine = member(ENGINES[engine](tmp_path))
+    checks = Checks(machine)
+    machine.apply(history())
+    moment = checks.acquire_view(ID)
+    assert moment.view.applied.index == CHECKED_AT
+    held = dict(moment.view.scan(b""))
+    before = member(ENGINES["memory"](tmp_path))
+    before.apply(history()[:CHECKED_AT])
+    assert held == dict(before.engine.scan(b"", b"\xff"))
+    assert machine.engine.get(b"dk0") == b"later" != held[b"dk0"]
+    moment.release()
+    await checks.stop()
+    machine.close()
 
 
 def test_a_reply_does_not_depend_on_whether_a_view_was_opened(tmp_path: Path) -> None:
@@ -217,21 +217,19 @@ def test_checks_are_limited_and_expire_unless_they_are_polled(monkeypatch: pytes
     asyncio.run(scenario())
 
 
-def test_a_view_of_a_check_is_what_the_check_holds(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        machine = member(RocksEngine(tmp_path))
-        checks = Checks(machine)
-        views = Views(machine, checks)
-        machine.apply(history())
-        reply = views.handle(pb.ViewRequest(check=ID))
-        assert reply.applied_index == CHECKED_AT
-        checks.handle(pb.CheckRequest(id=ID, close=True))
-        _, _, pairs = frames.unpack_page(views.handle(pb.ViewRequest(id=reply.id)).page)
-        assert dict(pairs)[b"dk0"] != b"later"
-        with pytest.raises(ViewGone):
-            views.handle(pb.ViewRequest(check=ID))
-        views.close()
-        await checks.stop()
-        machine.close()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_view_of_a_check_is_what_the_check_holds(tmp_path: Path) -> None:
+    machine = member(RocksEngine(tmp_path))
+    checks = Checks(machine)
+    views = Views(machine, checks)
+    machine.apply(history())
+    reply = views.handle(pb.ViewRequest(check=ID))
+    assert reply.applied_index == CHECKED_AT
+    checks.handle(pb.CheckRequest(id=ID, close=True))
+    _, _, pairs = frames.unpack_page(views.handle(pb.ViewRequest(id=reply.id)).page)
+    assert dict(pairs)[b"dk0"] != b"later"
+    with pytest.raises(ViewGone):
+        views.handle(pb.ViewRequest(check=ID))
+    views.close()
+    await checks.stop()
+    machine.close()

@@ -186,29 +186,25 @@ def test_a_chunk_holds_only_data() -> None:
 
 
 @pytest.mark.parametrize("is_done", [False, True])
-def test_a_restore_waits_for_transactions_that_are_not_decided(is_done: bool) -> None:
+@in_world(groups=(1, 2), controllers=1, replicas=1)
+async def test_a_restore_waits_for_transactions_that_are_not_decided(world: World, *, is_done: bool) -> None:
     """The keys appear absent until the groups find that the transaction has committed. It must not overwrite
     restored values.
     """
-
-    @in_world(groups=(1, 2), controllers=1, replicas=1)
-    async def scenario(world: World) -> None:
-        clerk, keys = world.clerk(), [NEW[0][0], NEW[-1][0]]
-        there = [process.address for process in world.of((await world.config()).lookup(keys[1]).gid)]
-        await clerk.get(keys[0])  # This loads the map.
-        name = world.host_of(clerk).name
-        if not is_done:
-            world.network.isolate(name, there)  # This group cannot vote.
-        begun = asyncio.ensure_future(clerk.atomic().put(keys[0], b"tx").put(keys[1], b"tx").commit())
-        while not world.undecided():
-            await asyncio.sleep(0.0001)
-        if is_done:
-            await begun
-        world.host_of(clerk).alive = False  # The clerk's process dies.
-        (result,) = await asyncio.gather(restore(world), return_exceptions=True)
-        assert isinstance(result, BackupError) == is_done, result
-        await world.decide_all(30)
-        assert await everything(world) == (dict.fromkeys(keys, b"tx") if is_done else dict(NEW))
-        begun.cancel()
-
-    scenario()
+    clerk, keys = world.clerk(), [NEW[0][0], NEW[-1][0]]
+    there = [process.address for process in world.of((await world.config()).lookup(keys[1]).gid)]
+    await clerk.get(keys[0])  # This loads the map.
+    name = world.host_of(clerk).name
+    if not is_done:
+        world.network.isolate(name, there)  # This group cannot vote.
+    begun = asyncio.ensure_future(clerk.atomic().put(keys[0], b"tx").put(keys[1], b"tx").commit())
+    while not world.undecided():
+        await asyncio.sleep(0.0001)
+    if is_done:
+        await begun
+    world.host_of(clerk).alive = False  # The clerk's process dies.
+    (result,) = await asyncio.gather(restore(world), return_exceptions=True)
+    assert isinstance(result, BackupError) == is_done, result
+    await world.decide_all(30)
+    assert await everything(world) == (dict.fromkeys(keys, b"tx") if is_done else dict(NEW))
+    begun.cancel()

@@ -121,27 +121,24 @@ def small_tables(monkeypatch):
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("small_tables")
-def test_tables_that_overtake_each_other_replace_an_interrupted_restore_and_keep_ttls():
-    @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
-    async def scenario(world):
-        ingested, chunks = accept_tables(world), []
-        await interrupted_restore(world, after=0.3)
-        assert ingested
-        ingested.clear()
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_tables_that_overtake_each_other_replace_an_interrupted_restore_and_keep_ttls(world):
+    ingested, chunks = accept_tables(world), []
+    await interrupted_restore(world, after=0.3)
+    assert ingested
+    ingested.clear()
 
-        async def delay_some(address, method, *_):
-            if method == "kv.restore_chunk":
-                chunks.append(method)
-                await asyncio.sleep(0.5 if len(chunks) in (1, 8) else 0)
+    async def delay_some(address, method, *_):
+        if method == "kv.restore_chunk":
+            chunks.append(method)
+            await asyncio.sleep(0.5 if len(chunks) in (1, 8) else 0)
 
-        dialer = Scripted(delay_some, world._dialer)
-        assert (await restore(world, dialer=dialer, left={NEW[-1][0]: 60_000}))[0] == len(NEW)
-        assert 8 <= len(ingested) < len(chunks) - 1, "some tables were resent"
-        assert await everything(world) == dict(NEW)
-        await asyncio.sleep(120)
-        assert await everything(world) == dict(NEW[:-1])
-
-    scenario()
+    dialer = Scripted(delay_some, world._dialer)
+    assert (await restore(world, dialer=dialer, left={NEW[-1][0]: 60_000}))[0] == len(NEW)
+    assert 8 <= len(ingested) < len(chunks) - 1, "some tables were resent"
+    assert await everything(world) == dict(NEW)
+    await asyncio.sleep(120)
+    assert await everything(world) == dict(NEW[:-1])
 
 
 @pytest.mark.usefixtures("small_tables")

@@ -16,6 +16,7 @@ from shardkv.storage.engine import ViewGone
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import no_throttle, read_durable_value
 from shardkv.storage.tombstones import TombstoneOptions
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.storage.rocks_files import META, flip, stream_into, table_of
 
@@ -216,14 +217,12 @@ def test_closing_ends_views_and_deletes_staged_tables(directory):
 # ---- Durability
 
 
-def test_another_reader_sees_a_write_only_after_a_flush(engine, directory):
-    async def scenario():
-        engine.write([], {b"k": b"value"}, NEXT)
-        assert read_durable_value(directory, b"k") == (META, b"")
-        assert await engine.flush() == NEXT.index
-        assert read_durable_value(directory, b"k") == (NEXT, b"value")
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_another_reader_sees_a_write_only_after_a_flush(engine, directory):
+    engine.write([], {b"k": b"value"}, NEXT)
+    assert read_durable_value(directory, b"k") == (META, b"")
+    assert await engine.flush() == NEXT.index
+    assert read_durable_value(directory, b"k") == (NEXT, b"value")
 
 
 def test_a_new_directory_has_no_durable_value(tmp_path):
@@ -266,29 +265,25 @@ async def test_the_staging_directory_is_deleted_once_no_table_has_arrived_for_a_
 # ---- Snapshots
 
 
-def test_two_snapshots_can_be_open_at_different_entries(engine):
-    async def scenario():
-        with closing(await engine.open_snapshot()) as older:
-            engine.write([], {}, NEXT)
-            with closing(await engine.open_snapshot()) as newer:
-                assert (older.meta, newer.meta) == (META, NEXT)
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_two_snapshots_can_be_open_at_different_entries(engine):
+    with closing(await engine.open_snapshot()) as older:
+        engine.write([], {}, NEXT)
+        with closing(await engine.open_snapshot()) as newer:
+            assert (older.meta, newer.meta) == (META, NEXT)
 
 
-def test_an_install_is_durable_and_ends_the_old_database_with_its_views(engine, tmp_path):
-    async def scenario():
-        target = tmp_path / "target"
-        with closing(RocksEngine(target)) as receiver, closing(await engine.open_snapshot()) as source:
-            view = receiver.view()
-            abandoned = receiver.open_sink(META)
-            sink = receiver.open_sink(META)
-            abandoned.abort()
-            await stream_into(source, sink, bytes)
-            receiver.install(META, sink)
-            assert read_durable_value(target, b"d00") == (META, PAIRS[b"d00"])
-            assert not (target / "db-1").exists()
-            with pytest.raises(ViewGone):
-                next(view.scan(b""))
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_an_install_is_durable_and_ends_the_old_database_with_its_views(engine, tmp_path):
+    target = tmp_path / "target"
+    with closing(RocksEngine(target)) as receiver, closing(await engine.open_snapshot()) as source:
+        view = receiver.view()
+        abandoned = receiver.open_sink(META)
+        sink = receiver.open_sink(META)
+        abandoned.abort()
+        await stream_into(source, sink, bytes)
+        receiver.install(META, sink)
+        assert read_durable_value(target, b"d00") == (META, PAIRS[b"d00"])
+        assert not (target / "db-1").exists()
+        with pytest.raises(ViewGone):
+            next(view.scan(b""))

@@ -20,8 +20,8 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from tests.helpers.cases import examples
 from tests.helpers.live_files import table_bytes
-from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.virtual_time import in_virtual_time
 
 # ---- Engines
 
@@ -267,19 +267,16 @@ def test_a_batch_reads_what_it_will_write(steps: list[tuple[str, bytes, bytes]])
 # ---- The durable index
 
 
-def test_a_state_is_durable_no_further_than_it_is_applied() -> None:
+@in_virtual_time
+async def test_a_state_is_durable_no_further_than_it_is_applied() -> None:
     """A received snapshot is in the state file before it is installed, and may never be installed."""
-
-    async def scenario() -> None:
-        sending_engine, target = (MemoryEngine(SimDisk(Random(1)).open()) for _ in range(2))
-        for engine, index in ((sending_engine, 9), (target, 5)):
-            engine.write([], {b"dk": b"%d" % index}, SnapshotMeta(index, 1))
-        source = await sending_engine.open_snapshot()
-        sink = target.open_sink(source.meta)
-        await sink.write(await source.read(0, source.size))
-        await sink.finish()
-        assert await target.flush() == 5, "the log must not be compacted above the applied index"
-        target.install(source.meta, sink)
-        assert await target.flush() == 9 and target.get(b"dk") == b"9"
-
-    loop.run(scenario())
+    sending_engine, target = (MemoryEngine(SimDisk(Random(1)).open()) for _ in range(2))
+    for engine, index in ((sending_engine, 9), (target, 5)):
+        engine.write([], {b"dk": b"%d" % index}, SnapshotMeta(index, 1))
+    source = await sending_engine.open_snapshot()
+    sink = target.open_sink(source.meta)
+    await sink.write(await source.read(0, source.size))
+    await sink.finish()
+    assert await target.flush() == 5, "the log must not be compacted above the applied index"
+    target.install(source.meta, sink)
+    assert await target.flush() == 9 and target.get(b"dk") == b"9"

@@ -29,6 +29,7 @@ from shardkv.storage.prefetch import (
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.transactions import Body, pack
+from tests.helpers.runners import on_a_real_loop, run_with
 from tests.storage.rocks_files import META, stream_into
 
 KEYS = [b"d%04d" % number for number in range(200)]
@@ -159,19 +160,17 @@ def test_cold_keys_are_listed_once_and_only_as_far_as_the_caller_will_read(max_b
     assert cache.prefetcher.cold_keys([b"a", b"b", b"a", b"b", b"c", b"d", b"e"], max_bytes) == cold
 
 
-def test_a_caller_waits_for_its_cold_keys_and_for_nothing_else():
-    async def scenario():
-        cache, loads = TimedCache(SLOW, SLOW).on_trial(), []
-        cache.cached, loaded = {b"warm": 1}, asyncio.get_running_loop().create_future()
-        cache.load = lambda keys, max_bytes, is_urgent: loads.append((keys, max_bytes, is_urgent)) or loaded
-        cold = asyncio.create_task(cache.prefetcher.prefetch([b"warm", b"cold"], 100))
-        warm = asyncio.create_task(cache.prefetcher.prefetch([b"warm"], 100))
-        await asyncio.sleep(0)
-        assert warm.done() and not cold.done() and loads == [([b"cold"], 100, False)]
-        loaded.set_result(None)
-        await asyncio.gather(warm, cold)
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_caller_waits_for_its_cold_keys_and_for_nothing_else():
+    cache, loads = TimedCache(SLOW, SLOW).on_trial(), []
+    cache.cached, loaded = {b"warm": 1}, asyncio.get_running_loop().create_future()
+    cache.load = lambda keys, max_bytes, is_urgent: loads.append((keys, max_bytes, is_urgent)) or loaded
+    cold = asyncio.create_task(cache.prefetcher.prefetch([b"warm", b"cold"], 100))
+    warm = asyncio.create_task(cache.prefetcher.prefetch([b"warm"], 100))
+    await asyncio.sleep(0)
+    assert warm.done() and not cold.done() and loads == [([b"cold"], 100, False)]
+    loaded.set_result(None)
+    await asyncio.gather(warm, cold)
 
 
 class GatedDatabase:
@@ -204,19 +203,17 @@ def with_gated_cache(scenario, value=b"v"):
         cache.close()
 
 
-def test_reads_overlap_and_short_requests_pass_long_ones():
-    async def scenario(database, cache):
-        long = cache.load(KEYS, inf, False)
-        database.wait_for_all_threads()
-        short, given_up = cache.load([b"short"], inf, False), cache.load([b"given up"], inf, False)
-        given_up.cancel()
-        database.gate.release()
-        assert database.entered.acquire(timeout=30) and database.read[-1] == b"short"
-        database.gate.release(len(KEYS))
-        await asyncio.gather(long, short)
-        assert sorted(database.read) == [*KEYS, b"short"]
-
-    with_gated_cache(scenario)
+@run_with(with_gated_cache)
+async def test_reads_overlap_and_short_requests_pass_long_ones(database, cache):
+    long = cache.load(KEYS, inf, False)
+    database.wait_for_all_threads()
+    short, given_up = cache.load([b"short"], inf, False), cache.load([b"given up"], inf, False)
+    given_up.cancel()
+    database.gate.release()
+    assert database.entered.acquire(timeout=30) and database.read[-1] == b"short"
+    database.gate.release(len(KEYS))
+    await asyncio.gather(long, short)
+    assert sorted(database.read) == [*KEYS, b"short"]
 
 
 def test_a_request_ends_at_its_limit_in_bytes():
@@ -238,19 +235,17 @@ def test_reads_stop_waiting_for_a_disk_that_hangs_but_committed_entries_do_not(m
     with_gated_cache(scenario)
 
 
-def test_closing_waits_for_running_reads_and_releases_all_callers():
-    async def scenario(database, cache):
-        loading = cache.load(KEYS, inf, False)
-        database.wait_for_all_threads()
-        closing = asyncio.create_task(asyncio.to_thread(cache.close))
-        while not cache._is_closed:
-            await asyncio.sleep(0)
-        assert not closing.done()
-        database.gate.release(len(KEYS))
-        await asyncio.gather(closing, loading)
-        assert len(database.read) == THREADS and cache.load(KEYS, inf, False).done()
-
-    with_gated_cache(scenario)
+@run_with(with_gated_cache)
+async def test_closing_waits_for_running_reads_and_releases_all_callers(database, cache):
+    loading = cache.load(KEYS, inf, False)
+    database.wait_for_all_threads()
+    closing = asyncio.create_task(asyncio.to_thread(cache.close))
+    while not cache._is_closed:
+        await asyncio.sleep(0)
+    assert not closing.done()
+    database.gate.release(len(KEYS))
+    await asyncio.gather(closing, loading)
+    assert len(database.read) == THREADS and cache.load(KEYS, inf, False).done()
 
 
 @pytest.fixture
@@ -273,20 +268,18 @@ class StoppedClock:
             await asyncio.sleep(0)
 
 
-def test_urgent_requests_go_first_and_a_long_one_yields_only_for_a_while(one_thread):
-    async def scenario(database, cache):
-        clock, loads = StoppedClock(), [cache.load([b"running"], inf, False)]
-        database.wait_for_all_threads()
-        loads.append(cache.load([b"long"] * 20, inf, False))
-        loads += [cache.load([key], inf, False) for key in (b"short", b"as short")]
-        loads.append(cache.load([b"urgent"] * 20, inf, True))
-        await clock.advance(HANG_SECONDS / 2)
-        loads.append(cache.load([b"late"], inf, True))
-        database.gate.release(len(KEYS))
-        await asyncio.gather(*loads)
-        assert list(dict.fromkeys(database.read)) == b"running,urgent,short,as short,long,late".split(b",")
-
-    with_gated_cache(scenario)
+@run_with(with_gated_cache)
+async def test_urgent_requests_go_first_and_a_long_one_yields_only_for_a_while(database, cache, *, one_thread):
+    clock, loads = StoppedClock(), [cache.load([b"running"], inf, False)]
+    database.wait_for_all_threads()
+    loads.append(cache.load([b"long"] * 20, inf, False))
+    loads += [cache.load([key], inf, False) for key in (b"short", b"as short")]
+    loads.append(cache.load([b"urgent"] * 20, inf, True))
+    await clock.advance(HANG_SECONDS / 2)
+    loads.append(cache.load([b"late"], inf, True))
+    database.gate.release(len(KEYS))
+    await asyncio.gather(*loads)
+    assert list(dict.fromkeys(database.read)) == b"running,urgent,short,as short,long,late".split(b",")
 
 
 @pytest.mark.parametrize(
@@ -328,61 +321,53 @@ def test_the_same_threads_share_the_keys_of_each_request_evenly(monkeypatch):
     with_gated_cache(scenario)
 
 
-def test_a_caller_waits_until_its_last_read_has_ended(one_thread):
-    async def scenario(database, cache):
-        clock, loading = StoppedClock(), cache.load(KEYS[:2], inf, False)
-        for _ in range(2):
-            database.wait_for_all_threads()
-            await clock.advance(0)
-            assert not loading.done()
-            database.gate.release()
-        await loading
-
-    with_gated_cache(scenario)
-
-
-def test_callers_wait_for_a_slow_disk_but_not_through_any_of_its_hangs(one_thread):
-    async def scenario(database, cache):
-        clock, loading = StoppedClock(), cache.load(KEYS, inf, False)
+@run_with(with_gated_cache)
+async def test_a_caller_waits_until_its_last_read_has_ended(database, cache, *, one_thread):
+    clock, loading = StoppedClock(), cache.load(KEYS[:2], inf, False)
+    for _ in range(2):
         database.wait_for_all_threads()
-        for _ in range(3):
-            database.gate.release()
-            database.wait_for_all_threads()
-            await clock.advance(HANG_SECONDS)
-            assert not loading.done()
-        await clock.advance(HANG_SECONDS)
-        assert loading.done()
-        later = cache.load(KEYS, inf, False)
-        await clock.advance(HANG_SECONDS)
-        assert later.done()
-
-    with_gated_cache(scenario)
-
-
-def test_a_finished_request_is_not_kept_in_memory(one_thread):
-    async def scenario(database, cache):
+        await clock.advance(0)
+        assert not loading.done()
         database.gate.release()
-        loading = cache.load(KEYS[:1], inf, False)
-        await loading
-        cache.close()
-        reference = weakref.ref(loading)
-        del loading
-        await asyncio.sleep(0)
-        assert reference() is None
-
-    with_gated_cache(scenario)
+    await loading
 
 
-def test_callers_do_not_wait_if_the_system_has_no_thread_to_spare(monkeypatch):
+@run_with(with_gated_cache)
+async def test_callers_wait_for_a_slow_disk_but_not_through_any_of_its_hangs(database, cache, *, one_thread):
+    clock, loading = StoppedClock(), cache.load(KEYS, inf, False)
+    database.wait_for_all_threads()
+    for _ in range(3):
+        database.gate.release()
+        database.wait_for_all_threads()
+        await clock.advance(HANG_SECONDS)
+        assert not loading.done()
+    await clock.advance(HANG_SECONDS)
+    assert loading.done()
+    later = cache.load(KEYS, inf, False)
+    await clock.advance(HANG_SECONDS)
+    assert later.done()
+
+
+@run_with(with_gated_cache)
+async def test_a_finished_request_is_not_kept_in_memory(database, cache, *, one_thread):
+    database.gate.release()
+    loading = cache.load(KEYS[:1], inf, False)
+    await loading
+    cache.close()
+    reference = weakref.ref(loading)
+    del loading
+    await asyncio.sleep(0)
+    assert reference() is None
+
+
+@run_with(with_gated_cache)
+async def test_callers_do_not_wait_if_the_system_has_no_thread_to_spare(database, cache, *, monkeypatch):
     def fail(thread):
         raise RuntimeError("can't start new thread")
 
-    async def scenario(database, cache):
-        with monkeypatch.context() as patch:
-            patch.setattr(threading.Thread, "start", fail)
-            assert cache.load(KEYS, inf, False).done() and not database.read
-
-    with_gated_cache(scenario)
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", fail)
+        assert cache.load(KEYS, inf, False).done() and not database.read
 
 
 def test_a_fault_is_left_for_the_callers_own_read_to_report(one_thread):

@@ -12,6 +12,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tombstones import EmptyRanges, TooManyTombstones
 from tests.helpers.cases import cases
+from tests.helpers.runners import on_a_real_loop
 from tests.helpers.waiting import until
 from tests.sim.world import World, in_world
 from tests.storage.rocks_files import META, filled, stream_into
@@ -186,19 +187,16 @@ def test_cached_empty_ranges_are_dropped_with_their_database(tmp_path: Path):
     target.close()
 
 
-def test_all_reads_see_a_write_at_once(tmp_path: Path):
+@on_a_real_loop
+async def test_all_reads_see_a_write_at_once(tmp_path: Path):
     """While an event loop runs, writes reach RocksDB a moment later."""
-
-    async def scenario() -> None:
-        engine = RocksEngine(tmp_path / "db")
-        for n, read in enumerate(
-            (engine.scan, engine.scan_back, engine.keys, lambda low, _: engine.view().scan(low))
-        ):
-            put(engine, {b"d%d" % n: b""})
-            assert len(list(read(b"d", b"e"))) == n + 1
-        engine.close()
-
-    asyncio.run(scenario())
+    engine = RocksEngine(tmp_path / "db")
+    for n, read in enumerate(
+        (engine.scan, engine.scan_back, engine.keys, lambda low, _: engine.view().scan(low))
+    ):
+        put(engine, {b"d%d" % n: b""})
+        assert len(list(read(b"d", b"e"))) == n + 1
+    engine.close()
 
 
 @pytest.mark.costly

@@ -8,6 +8,7 @@ from shardkv.wire.calls import HandshakeFailed, Unreachable
 from shardkv.wire.rpc.abandoned_replicas import PREFIX, AbandonedReplicas, announcement_of
 from shardkv.wire.rpc.dialer import Connection, TcpDialer
 from shardkv.wire.security.auth import Member
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.wire.founded_controllers import call, dialer_and_servers
 from tests.wire.streams import A, node, run_scenario
@@ -18,57 +19,50 @@ def recover(survivor):
     survivor.greeter.announcement = lambda: announcement_of([(A.group, A.replica)])
 
 
-def test_a_client_and_its_clones_leave_an_abandoned_replica_and_do_not_return():
-    async def scenario():
-        async with dialer_and_servers(1, 1, 2, 0) as (dialer, survivor, old, other_cluster, by_hand):
-            recover(survivor)
-            for server in (old, survivor, other_cluster, by_hand):
-                await call(dialer, server)
-            with pytest.raises(Unreachable):  # Its earlier stream is closed.
-                await call(dialer, old)
-            clone = dialer.clone()
-            with pytest.raises(HandshakeFailed, match="has abandoned"):
-                await call(clone, old)
-            with pytest.raises(Unreachable, match="has abandoned"):
-                await clone.open_blocking(old.address)
-            (await clone.open_blocking(survivor.address)).close()
-            await clone.close()
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_client_and_its_clones_leave_an_abandoned_replica_and_do_not_return():
+    async with dialer_and_servers(1, 1, 2, 0) as (dialer, survivor, old, other_cluster, by_hand):
+        recover(survivor)
+        for server in (old, survivor, other_cluster, by_hand):
+            await call(dialer, server)
+        with pytest.raises(Unreachable):  # Its earlier stream is closed.
+            await call(dialer, old)
+        clone = dialer.clone()
+        with pytest.raises(HandshakeFailed, match="has abandoned"):
+            await call(clone, old)
+        with pytest.raises(Unreachable, match="has abandoned"):
+            await clone.open_blocking(old.address)
+        (await clone.open_blocking(survivor.address)).close()
+        await clone.close()
 
 
-def test_a_process_of_the_cluster_ignores_announcements():
-    async def scenario():
-        async with dialer_and_servers(1, 1) as (_, survivor, old):
-            recover(survivor)
-            dialer = TcpDialer(login=node())
-            for server in (survivor, old):
-                assert (await call(dialer, server))[0] == 0
-            await dialer.close()
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_process_of_the_cluster_ignores_announcements():
+    async with dialer_and_servers(1, 1) as (_, survivor, old):
+        recover(survivor)
+        dialer = TcpDialer(login=node())
+        for server in (survivor, old):
+            assert (await call(dialer, server))[0] == 0
+        await dialer.close()
 
 
 @pytest.mark.parametrize("login", [None, node()], ids=["anonymous", "secret"])
-def test_only_a_stream_with_calls_gets_the_announcement_and_only_once(login):
+@run_with(run_scenario)
+async def test_only_a_stream_with_calls_gets_the_announcement_and_only_once(*, login):
     """Raft's streams have no calls, and Raft would take the announcement for a corrupt batch."""
-
-    async def scenario():
-        async with dialer_and_servers(1) as (_, survivor):
-            recover(survivor)
-            messages = []
-            connection = Connection(survivor.address, str, lambda: None, None, login, None, messages.append)
-            connection.keep_open()
-            await eventually(lambda: survivor.streams and survivor.streams[0].caller.address != "?")
-            survivor.streams[0].send_message("", b"batch")
-            await eventually(lambda: messages)
-            assert messages == [b"batch"]
-            for _ in range(2):
-                await connection.call("echo", b"", 10.0)
-                assert messages == [b"batch", survivor.greeter.announcement()]
-            await connection.close()
-
-    run_scenario(scenario)
+    async with dialer_and_servers(1) as (_, survivor):
+        recover(survivor)
+        messages = []
+        connection = Connection(survivor.address, str, lambda: None, None, login, None, messages.append)
+        connection.keep_open()
+        await eventually(lambda: survivor.streams and survivor.streams[0].caller.address != "?")
+        survivor.streams[0].send_message("", b"batch")
+        await eventually(lambda: messages)
+        assert messages == [b"batch"]
+        for _ in range(2):
+            await connection.call("echo", b"", 10.0)
+            assert messages == [b"batch", survivor.greeter.announcement()]
+        await connection.close()
 
 
 def rejected(known, founding=1):
@@ -102,44 +96,38 @@ def reinstate(old):
     old.greeter.is_reinstated = lambda: True
 
 
-def test_a_client_of_reinstated_controllers_rejects_the_former_survivor_until_they_are_gone():
-    async def scenario():
-        async with dialer_and_servers(1, 1) as (dialer, survivor, old):
-            recover(survivor)
-            reinstate(old)
-            await call(dialer, old)
-            dialer.adopt_founding(old.address)
-            with pytest.raises(Unreachable, match="`reinstated` has overridden"):
-                await call(dialer, survivor)
-            await call(dialer, old)
-
-            # The same announcement may now come from a later recovery.
-            await dialer.disconnect_if_idle(old.address)
-            await dialer.disconnect_if_idle(survivor.address)
+@run_with(run_scenario)
+async def test_a_client_of_reinstated_controllers_rejects_the_former_survivor_until_they_are_gone():
+    async with dialer_and_servers(1, 1) as (dialer, survivor, old):
+        recover(survivor)
+        reinstate(old)
+        await call(dialer, old)
+        dialer.adopt_founding(old.address)
+        with pytest.raises(Unreachable, match="`reinstated` has overridden"):
             await call(dialer, survivor)
+        await call(dialer, old)
+
+        # The same announcement may now come from a later recovery.
+        await dialer.disconnect_if_idle(old.address)
+        await dialer.disconnect_if_idle(survivor.address)
+        await call(dialer, survivor)
+        await call(dialer, old)
+
+
+@run_with(run_scenario)
+async def test_a_reinstated_replica_without_a_current_reply_keeps_no_client_from_a_later_recovery():
+    async with dialer_and_servers(1, 1) as (dialer, survivor, old):
+        recover(survivor)
+        reinstate(old)
+        for server in (old, survivor, old):
+            await call(dialer, server)
+
+
+@run_with(run_scenario)
+async def test_a_client_of_the_recovered_cluster_rejects_a_reinstated_replica_too():
+    async with dialer_and_servers(1, 1) as (dialer, survivor, old):
+        recover(survivor)
+        reinstate(old)
+        await call(dialer, survivor)
+        with pytest.raises(HandshakeFailed, match="restart this client"):
             await call(dialer, old)
-
-    run_scenario(scenario)
-
-
-def test_a_reinstated_replica_without_a_current_reply_keeps_no_client_from_a_later_recovery():
-    async def scenario():
-        async with dialer_and_servers(1, 1) as (dialer, survivor, old):
-            recover(survivor)
-            reinstate(old)
-            for server in (old, survivor, old):
-                await call(dialer, server)
-
-    run_scenario(scenario)
-
-
-def test_a_client_of_the_recovered_cluster_rejects_a_reinstated_replica_too():
-    async def scenario():
-        async with dialer_and_servers(1, 1) as (dialer, survivor, old):
-            recover(survivor)
-            reinstate(old)
-            await call(dialer, survivor)
-            with pytest.raises(HandshakeFailed, match="restart this client"):
-                await call(dialer, old)
-
-    run_scenario(scenario)

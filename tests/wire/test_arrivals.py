@@ -15,7 +15,7 @@ from shardkv.wire.rpc.stream import (
     SMALL_PAYLOAD_BYTES,
     Parser,
 )
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.wire.acceptor_scene import LoginAuthorizer
 from tests.wire.raw_records import anonymous_hello
 from tests.wire.streams import A, Memory
@@ -59,78 +59,64 @@ class Receiver:
         self.socket.forget()
 
 
-def test_progress_is_reported_at_once_and_then_once_per_interval() -> None:
-    async def scenario() -> None:
-        receiver, reports = Receiver(), []
-        receiver.stream.data_received(head() + bytes(100))
-        for _ in range(2):
-            reports.append(len(receiver.reported))
-            await asyncio.sleep(ARRIVAL_REPORT_SECONDS / 2)
-            receiver.stream.data_received(b"x")
-        assert reports == [1, 1]
-        assert receiver.reported == ["raft"] * 2 and receiver.socket.written == ONE_PONG * 2
-
-    run(scenario())
+@in_virtual_time
+async def test_progress_is_reported_at_once_and_then_once_per_interval() -> None:
+    receiver, reports = Receiver(), []
+    receiver.stream.data_received(head() + bytes(100))
+    for _ in range(2):
+        reports.append(len(receiver.reported))
+        await asyncio.sleep(ARRIVAL_REPORT_SECONDS / 2)
+        receiver.stream.data_received(b"x")
+    assert reports == [1, 1]
+    assert receiver.reported == ["raft"] * 2 and receiver.socket.written == ONE_PONG * 2
 
 
-def test_a_whole_record_causes_no_report() -> None:
-    async def scenario() -> None:
-        receiver = Receiver()
-        receiver.stream.data_received(head() + bytes(LARGE))
-        assert not receiver.reported and not receiver.socket.written
-
-    run(scenario())
+@in_virtual_time
+async def test_a_whole_record_causes_no_report() -> None:
+    receiver = Receiver()
+    receiver.stream.data_received(head() + bytes(LARGE))
+    assert not receiver.reported and not receiver.socket.written
 
 
-def test_a_large_call_causes_pongs_but_does_not_reach_the_hook() -> None:
-    async def scenario() -> None:
-        receiver = Receiver()
-        receiver.stream.data_received(head(kind=CALL) + bytes(100))
-        assert not receiver.reported and receiver.socket.written == ONE_PONG
-
-    run(scenario())
+@in_virtual_time
+async def test_a_large_call_causes_pongs_but_does_not_reach_the_hook() -> None:
+    receiver = Receiver()
+    receiver.stream.data_received(head(kind=CALL) + bytes(100))
+    assert not receiver.reported and receiver.socket.written == ONE_PONG
 
 
-def test_a_large_message_causes_pongs_also_without_a_hook() -> None:
-    async def scenario() -> None:
-        receiver = Receiver()
-        receiver.stream.on_arriving = None
-        receiver.stream.data_received(head() + bytes(100))
-        assert receiver.socket.written == ONE_PONG and not receiver.socket.closed
-
-    run(scenario())
+@in_virtual_time
+async def test_a_large_message_causes_pongs_also_without_a_hook() -> None:
+    receiver = Receiver()
+    receiver.stream.on_arriving = None
+    receiver.stream.data_received(head() + bytes(100))
+    assert receiver.socket.written == ONE_PONG and not receiver.socket.closed
 
 
-def test_no_pongs_pile_up_for_a_client_that_does_not_read() -> None:
-    async def scenario() -> None:
-        receiver = Receiver()
-        receiver.stream.pause_writing()
-        receiver.stream.data_received(head() + bytes(100))
-        receiver.stream.resume_writing()
-        assert receiver.reported == ["raft"] and not receiver.socket.written
-
-    run(scenario())
+@in_virtual_time
+async def test_no_pongs_pile_up_for_a_client_that_does_not_read() -> None:
+    receiver = Receiver()
+    receiver.stream.pause_writing()
+    receiver.stream.data_received(head() + bytes(100))
+    receiver.stream.resume_writing()
+    assert receiver.reported == ["raft"] and not receiver.socket.written
 
 
-def test_bytes_that_are_delivered_after_the_close_are_not_reported() -> None:
-    async def scenario() -> None:
-        receiver = Receiver()
-        receiver.socket.abort()
-        receiver.stream.data_received(head() + bytes(100))
-        assert not receiver.reported
-
-    run(scenario())
+@in_virtual_time
+async def test_bytes_that_are_delivered_after_the_close_are_not_reported() -> None:
+    receiver = Receiver()
+    receiver.socket.abort()
+    receiver.stream.data_received(head() + bytes(100))
+    assert not receiver.reported
 
 
-def test_a_client_that_has_not_logged_in_gets_no_pong() -> None:
-    async def scenario() -> None:
-        socket = Memory(stream := untracked_stream(Authenticator(A), None, None, LoginAuthorizer()))
-        stream.data_received(anonymous_hello("c")[:-1])
-        assert not socket.written
-        stream.data_received(anonymous_hello("c")[-1:])
-        socket.forget()
-        await asyncio.sleep(ARRIVAL_REPORT_SECONDS)
-        stream.data_received(head(length=200) + bytes(100))
-        assert not socket.written
-
-    run(scenario())
+@in_virtual_time
+async def test_a_client_that_has_not_logged_in_gets_no_pong() -> None:
+    socket = Memory(stream := untracked_stream(Authenticator(A), None, None, LoginAuthorizer()))
+    stream.data_received(anonymous_hello("c")[:-1])
+    assert not socket.written
+    stream.data_received(anonymous_hello("c")[-1:])
+    socket.forget()
+    await asyncio.sleep(ARRIVAL_REPORT_SECONDS)
+    stream.data_received(head(length=200) + bytes(100))
+    assert not socket.written

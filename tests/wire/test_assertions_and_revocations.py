@@ -17,6 +17,7 @@ from shardkv.wire.security.auth import AssertedLogin, Caller, NodeName, certific
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, TlsFiles
 from shardkv_ops.process.certificates import Authority
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.wire import acceptor_scene
 from tests.wire.certificates import certified
@@ -80,17 +81,15 @@ def test_a_process_ends_its_streams_to_a_revoked_server_and_opens_no_more(tmp_pa
 
 
 @pytest.mark.parametrize("is_asserted", [True, False])
-def test_a_rejected_assertion_is_audited_and_an_anonymous_hello_is_not(is_asserted: bool) -> None:
-    async def scenario() -> None:
-        audit = acceptor_scene.RecordingAudit()
-        client = asserting() if is_asserted else ClientHandshake(None, "c", "127.0.0.1:1", None)
-        socket = Memory(stream := untracked_stream(Authenticator(A), None, None, audit=audit))
-        stream.data_received(client.begin(Channel()))
-        socket.close()
-        lines = [(line["what"], line["who"], line["allowed"], line["why"]) for line in audit.lines]
-        assert lines == [("asserted login", "root", False, ASSERTION_REJECTED)] * is_asserted
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_rejected_assertion_is_audited_and_an_anonymous_hello_is_not(*, is_asserted: bool) -> None:
+    audit = acceptor_scene.RecordingAudit()
+    client = asserting() if is_asserted else ClientHandshake(None, "c", "127.0.0.1:1", None)
+    socket = Memory(stream := untracked_stream(Authenticator(A), None, None, audit=audit))
+    stream.data_received(client.begin(Channel()))
+    socket.close()
+    lines = [(line["what"], line["who"], line["allowed"], line["why"]) for line in audit.lines]
+    assert lines == [("asserted login", "root", False, ASSERTION_REJECTED)] * is_asserted
 
 
 def test_the_revocation_of_another_certificate_leaves_old_and_new_streams_alone(tmp_path) -> None:

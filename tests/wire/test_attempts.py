@@ -18,6 +18,7 @@ from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util.address import LeaderTracker
 from tests.doubles.dialling import Scripted
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.wire.cable import Cable
 from tests.wire.untracked import untracked_stream
@@ -280,15 +281,13 @@ def test_the_stall_timeout_doubles_for_one_call_at_one_replica_until_it_succeeds
     run(main())
 
 
-def test_concurrent_stalls_double_the_stall_timeout_only_once():
-    async def main():
-        caller = ReplicaCaller(Scripted(lambda *call: asyncio.Future()))
-        for expected in (1, 2, 4):
-            began = now()
-            await asyncio.gather(*(caller.call(A, "get", b"", 1.0) for _ in range(8)))
-            assert now() - began == pytest.approx(expected)
-
-    run(main())
+@in_virtual_time
+async def test_concurrent_stalls_double_the_stall_timeout_only_once():
+    caller = ReplicaCaller(Scripted(lambda *call: asyncio.Future()))
+    for expected in (1, 2, 4):
+        began = now()
+        await asyncio.gather(*(caller.call(A, "get", b"", 1.0) for _ in range(8)))
+        assert now() - began == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(
@@ -323,21 +322,17 @@ class NoJitter(Random):
         return 1.0
 
 
-def test_pauses_double_up_to_their_limit_and_none_reaches_the_deadline():
-    async def main():
-        retries, times = Retries(15.0, (1.0, 4.0), NoJitter()), []
-        while await retries.pause():
-            times.append(now())
-        assert times == [1, 3, 7, 11] and now() == 11 and retries.count == 4
-
-    run(main())
+@in_virtual_time
+async def test_pauses_double_up_to_their_limit_and_none_reaches_the_deadline():
+    retries, times = Retries(15.0, (1.0, 4.0), NoJitter()), []
+    while await retries.pause():
+        times.append(now())
+    assert times == [1, 3, 7, 11] and now() == 11 and retries.count == 4
 
 
-def test_a_pause_lasts_as_long_as_the_server_has_requested():
-    async def main():
-        retries = Retries(10.0, (1.0, 4.0), NoJitter())
-        assert await retries.pause(3.0) and now() == 3
-        assert await retries.pause(0.5) and now() == 5
-        assert not await retries.pause(5.0) and now() == 5
-
-    run(main())
+@in_virtual_time
+async def test_a_pause_lasts_as_long_as_the_server_has_requested():
+    retries = Retries(10.0, (1.0, 4.0), NoJitter())
+    assert await retries.pause(3.0) and now() == 3
+    assert await retries.pause(0.5) and now() == 5
+    assert not await retries.pause(5.0) and now() == 5

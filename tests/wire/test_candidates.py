@@ -25,6 +25,7 @@ from shardkv_ops.node.founding import NodeUnreachable, found_cluster
 from shardkv_ops.observe.collecting.consistency_check import check_controllers
 from shardkv_ops.process.certificates import Authority
 from shardkv_ops.process.directory.identity import CannotStart
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.wire.streams import SECRET, TOKEN, USERS, A, run_scenario
 from tests.wire.untracked import untracked_stream
@@ -169,44 +170,38 @@ def test_the_first_call_and_a_blocking_one_reach_the_machine_that_works(fault, s
     run_scenario(scenario)
 
 
-def test_each_certificate_is_checked_against_the_name(certificates):
+@run_with(run_scenario)
+async def test_each_certificate_is_checked_against_the_name(*, certificates):
     client, named, unnamed = certificates
 
-    async def scenario():
-        async with name_of("works", "works", tls=client, server_tls=unnamed) as name:
-            with pytest.raises(HandshakeFailed, match=NAME):
-                await name.call()
-            with pytest.raises(HandshakeFailed, match="mismatch"):
-                await name.dialer.call(name.dialer.candidates(name.address)[0], "echo", b"", 10.0)
-            await name.add("works", named)
-            await asyncio.sleep(dialer.RETRY_SECONDS)
-            assert await name.call() == OK
-            assert [machine.calls for machine in name.machines] == [0, 0, 1]
-
-    run_scenario(scenario)
+    async with name_of("works", "works", tls=client, server_tls=unnamed) as name:
+        with pytest.raises(HandshakeFailed, match=NAME):
+            await name.call()
+        with pytest.raises(HandshakeFailed, match="mismatch"):
+            await name.dialer.call(name.dialer.candidates(name.address)[0], "echo", b"", 10.0)
+        await name.add("works", named)
+        await asyncio.sleep(dialer.RETRY_SECONDS)
+        assert await name.call() == OK
+        assert [machine.calls for machine in name.machines] == [0, 0, 1]
 
 
-def test_a_close_right_after_the_tls_handshake_casts_doubt_on_our_certificate(certificates):
+@run_with(run_scenario)
+async def test_a_close_right_after_the_tls_handshake_casts_doubt_on_our_certificate(*, certificates):
     client, named, _ = certificates
 
-    async def scenario():
-        async with name_of("hangs up", tls=client, server_tls=named) as name:
-            with pytest.raises(HandshakeFailed, match=dialer.SUSPECT_CERTIFICATE):
-                await name.call()
-
-    run_scenario(scenario)
+    async with name_of("hangs up", tls=client, server_tls=named) as name:
+        with pytest.raises(HandshakeFailed, match=dialer.SUSPECT_CERTIFICATE):
+            await name.call()
 
 
 @pytest.mark.costly
-def test_a_silent_machine_does_not_hide_why_the_others_fail(certificates):
+@run_with(run_scenario)
+async def test_a_silent_machine_does_not_hide_why_the_others_fail(*, certificates):
     client, _, unnamed = certificates
 
-    async def scenario():
-        async with name_of("drops packets", "works", tls=client, server_tls=unnamed) as name:
-            with pytest.raises(HandshakeFailed, match="mismatch"):
-                await name.call()
-
-    run_scenario(scenario)
+    async with name_of("drops packets", "works", tls=client, server_tls=unnamed) as name:
+        with pytest.raises(HandshakeFailed, match="mismatch"):
+            await name.call()
 
 
 @pytest.mark.costly
@@ -233,19 +228,17 @@ def test_the_families_alternate_and_a_machine_with_both_counts_once():
 
 
 @pytest.mark.usefixtures("one_at_a_time")
-def test_a_healthy_name_costs_one_connection_and_a_broken_stream_moves_on():
-    async def scenario():
-        async with name_of("works", "works", "works") as name:
-            assert await name.call() == OK
-            assert [len(machine.streams) for machine in name.machines] == [1, 0, 0]
-            name.machines[0].disconnect()
-            with pytest.raises(Unreachable):
-                await name.call()
-            await asyncio.sleep(dialer.RETRY_SECONDS)
-            assert await name.call() == OK
-            assert [len(machine.streams) for machine in name.machines] == [1, 1, 0]
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_healthy_name_costs_one_connection_and_a_broken_stream_moves_on():
+    async with name_of("works", "works", "works") as name:
+        assert await name.call() == OK
+        assert [len(machine.streams) for machine in name.machines] == [1, 0, 0]
+        name.machines[0].disconnect()
+        with pytest.raises(Unreachable):
+            await name.call()
+        await asyncio.sleep(dialer.RETRY_SECONDS)
+        assert await name.call() == OK
+        assert [len(machine.streams) for machine in name.machines] == [1, 1, 0]
 
 
 def test_a_call_is_sent_once_and_the_losers_are_closed(monkeypatch):
@@ -262,47 +255,39 @@ def test_a_call_is_sent_once_and_the_losers_are_closed(monkeypatch):
     run_scenario(scenario)
 
 
-def test_the_connection_to_a_paused_machine_is_closed_once_another_has_won():
-    async def scenario():
-        async with name_of("is paused", "works") as name:
-            await name.call()
-            reader, writer = await asyncio.open_connection(sock=name.machines[0].listener.accept()[0])
-            with closing(writer), suppress(ConnectionResetError):
-                await asyncio.wait_for(reader.read(), 10.0)  # This reads up to the end of the stream.
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_the_connection_to_a_paused_machine_is_closed_once_another_has_won():
+    async with name_of("is paused", "works") as name:
+        await name.call()
+        reader, writer = await asyncio.open_connection(sock=name.machines[0].listener.accept()[0])
+        with closing(writer), suppress(ConnectionResetError):
+            await asyncio.wait_for(reader.read(), 10.0)  # This reads up to the end of the stream.
 
 
-def test_a_call_that_waits_for_a_race_is_known_to_be_unsent():
-    async def scenario():
-        async with name_of(*SILENT) as name:
-            with pytest.raises(Unreachable) as raised:
-                await name.dialer.call(name.address, "echo", b"", 0.15)
-            assert not raised.value.was_sent
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_call_that_waits_for_a_race_is_known_to_be_unsent():
+    async with name_of(*SILENT) as name:
+        with pytest.raises(Unreachable) as raised:
+            await name.dialer.call(name.address, "echo", b"", 0.15)
+        assert not raised.value.was_sent
 
 
 @pytest.mark.usefixtures("one_at_a_time")
 @pytest.mark.parametrize(("login", "logins"), [(Login("app", "wrong"), [2, 1]), (Operator("wrong"), [1, 1])])
-def test_a_wrong_login_is_final_once_a_second_machine_denies_it(login, logins):
-    async def scenario():
-        async with name_of(*["works"] * 6, login=login) as name:
-            with pytest.raises(AccessDenied, match=r"wrong token|secret file"):
-                await name.call_controller()
-            assert [len(machine.streams) for machine in name.machines] == [*logins, 0, 0, 0, 0]
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_wrong_login_is_final_once_a_second_machine_denies_it(*, login, logins):
+    async with name_of(*["works"] * 6, login=login) as name:
+        with pytest.raises(AccessDenied, match=r"wrong token|secret file"):
+            await name.call_controller()
+        assert [len(machine.streams) for machine in name.machines] == [*logins, 0, 0, 0, 0]
 
 
 @pytest.mark.costly
-def test_a_wrong_token_is_reported_although_no_second_machine_replies():
-    async def scenario():
-        async with name_of("drops packets", "works", login=Login("app", "wrong")) as name:
-            assert await name.call() == reject(Code.DENIED, WRONG_LOGIN)
-            assert len(name.machines[1].streams) == 2, "one address costs two logins as well"
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_wrong_token_is_reported_although_no_second_machine_replies():
+    async with name_of("drops packets", "works", login=Login("app", "wrong")) as name:
+        assert await name.call() == reject(Code.DENIED, WRONG_LOGIN)
+        assert len(name.machines[1].streams) == 2, "one address costs two logins as well"
 
 
 USELESS = {
@@ -316,14 +301,12 @@ USELESS = {
 @pytest.mark.costly
 @pytest.mark.usefixtures("one_at_a_time")
 @pytest.mark.parametrize("reply", USELESS.values(), ids=USELESS)
-def test_the_controllers_are_found_behind_a_useless_machine_and_a_foreign_one(reply):
-    async def scenario():
-        async with name_of("works", "has other credentials", "refuses", "works") as name:
-            name.machines[0].reply = reply or reject(Code.NOT_LEADER, f"{name.ips[2]}:{name.port}")
-            assert await name.call_controller() == b""
-            assert name.machines[0].calls and name.machines[3].calls == 1
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_the_controllers_are_found_behind_a_useless_machine_and_a_foreign_one(*, reply):
+    async with name_of("works", "has other credentials", "refuses", "works") as name:
+        name.machines[0].reply = reply or reject(Code.NOT_LEADER, f"{name.ips[2]}:{name.port}")
+        assert await name.call_controller() == b""
+        assert name.machines[0].calls and name.machines[3].calls == 1
 
 
 @pytest.mark.usefixtures("one_at_a_time")
@@ -340,16 +323,14 @@ def test_a_denial_by_the_machines_behind_a_useless_one_is_final():
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("one_at_a_time")
-def test_a_call_to_the_controllers_leaves_a_machine_that_falls_silent():
-    async def scenario():
-        async with name_of("works", "works") as name:
-            client = ControllerClient([name.address], name.dialer, Random(1))
-            await name.call_controller(client)
-            name.machines[0].fall_silent()
-            await name.call_controller(client)
-            assert [machine.calls for machine in name.machines] == [1, 1]
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_call_to_the_controllers_leaves_a_machine_that_falls_silent():
+    async with name_of("works", "works") as name:
+        client = ControllerClient([name.address], name.dialer, Random(1))
+        await name.call_controller(client)
+        name.machines[0].fall_silent()
+        await name.call_controller(client)
+        assert [machine.calls for machine in name.machines] == [1, 1]
 
 
 def test_a_machine_that_is_added_to_the_name_is_found(monkeypatch):
@@ -366,28 +347,24 @@ def test_a_machine_that_is_added_to_the_name_is_found(monkeypatch):
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("one_at_a_time")
-def test_the_controllers_are_checked_behind_a_useless_machine():
+@run_with(run_scenario)
+async def test_the_controllers_are_checked_behind_a_useless_machine():
     digest = OK + b'{"index": 7, "digest": "00", "members": ["%s"]}'
 
-    async def scenario():
-        async with name_of(USELESS["not founded"], "has other credentials", "works") as name:
-            member = f"{name.ips[2]}:{name.port}"
-            name.machines[2].reply = digest % member.encode()
-            assert list((await check_controllers(name.dialer, [name.address])).replicas) == [member]
-
-    run_scenario(scenario)
+    async with name_of(USELESS["not founded"], "has other credentials", "works") as name:
+        member = f"{name.ips[2]}:{name.port}"
+        name.machines[2].reply = digest % member.encode()
+        assert list((await check_controllers(name.dialer, [name.address])).replicas) == [member]
 
 
-def test_a_node_gives_up_only_if_most_machines_of_the_name_reject_it():
-    async def scenario():
-        foreign, login = "has other credentials", Operator(SECRET)
-        async with name_of(foreign, "refuses", "refuses", login=login) as name:
+@run_with(run_scenario)
+async def test_a_node_gives_up_only_if_most_machines_of_the_name_reject_it():
+    foreign, login = "has other credentials", Operator(SECRET)
+    async with name_of(foreign, "refuses", "refuses", login=login) as name:
+        await check_join(name.dialer, [name.address])
+    async with name_of(foreign, foreign, "refuses", login=login) as name:
+        with pytest.raises(CannotStart, match="reject each other"):
             await check_join(name.dialer, [name.address])
-        async with name_of(foreign, foreign, "refuses", login=login) as name:
-            with pytest.raises(CannotStart, match="reject each other"):
-                await check_join(name.dialer, [name.address])
-
-    run_scenario(scenario)
 
 
 def test_an_unfinished_founding_does_not_start_while_a_founder_behind_the_name_is_missing():
@@ -402,24 +379,20 @@ def test_an_unfinished_founding_does_not_start_while_a_founder_behind_the_name_i
     run_scenario(scenario)
 
 
-def test_no_text_is_taken_for_a_candidate():
-    async def scenario():
-        async with name_of("works", "works") as name:
-            with pytest.raises(Unreachable, match="is not host:port"):
-                await name.dialer.call(f"{name.address} ({name.ips[0]})", "echo", b"", 10.0)
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_no_text_is_taken_for_a_candidate():
+    async with name_of("works", "works") as name:
+        with pytest.raises(Unreachable, match="is not host:port"):
+            await name.dialer.call(f"{name.address} ({name.ips[0]})", "echo", b"", 10.0)
 
 
-def test_a_blocking_stream_resolves_the_name_itself_if_no_call_has_chosen_a_machine(monkeypatch):
-    async def scenario():
-        async with name_of("works") as name:
+@run_with(run_scenario)
+async def test_a_blocking_stream_resolves_the_name_itself_if_no_call_has_chosen_a_machine(*, monkeypatch):
+    async with name_of("works") as name:
 
-            async def resolve(host):
-                return name.ips if host == NAME else []
+        async def resolve(host):
+            return name.ips if host == NAME else []
 
-            monkeypatch.setattr(blocking_stream, "resolve", resolve)
-            (await name.dialer.open_blocking(name.address)).disown()
-            assert len(name.machines[0].streams) == 1
-
-    run_scenario(scenario)
+        monkeypatch.setattr(blocking_stream, "resolve", resolve)
+        (await name.dialer.open_blocking(name.address)).disown()
+        assert len(name.machines[0].streams) == 1

@@ -23,8 +23,8 @@ from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 from shardkv_addons.proxy.tls_files import ProxyTlsFiles
 from shardkv_addons.resp.proxy import RedisProxy
+from tests.helpers.runners import on_a_real_loop
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, new_user, revocation_list, write_files
-from tests.wire.real_loop import on_a_real_loop
 from tests.wire.streams import A, Server
 
 ROOT, SECOND, UNKNOWN = new_ca("root"), new_ca("second"), new_ca("unknown")

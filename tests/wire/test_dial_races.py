@@ -17,6 +17,7 @@ from shardkv.wire.rpc.candidates import GRACE_SECONDS, STAGGER_SECONDS, Failure,
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS, LOOKUP_SECONDS, RETRY_SECONDS, Connection, TcpDialer
 from shardkv.wire.rpc.stream import DENIED, RECORD, REJECTED, REPLY, pack_hello
 from shardkv.wire.security.auth import Login
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.wire.scripted_sockets import Socket, now
 
@@ -118,39 +119,35 @@ async def name_of(*ips: str, login: Login | None = None) -> AsyncIterator[Name]:
 
 
 @pytest.mark.parametrize("iterations", range(4))
-def test_a_welcome_just_after_the_first_one_closes_its_stream_and_gets_no_call(iterations: int) -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST, SECOND) as name:
+@in_virtual_time
+async def test_a_welcome_just_after_the_first_one_closes_its_stream_and_gets_no_call(iterations: int) -> None:
+    async with name_of(FIRST, SECOND) as name:
+        result = await name.start_call()
+        winner, loser = name.sockets
+        winner.welcome()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        if not loser.closed:
+            loser.welcome()
+        assert loser.closed and not loser.has_call
+        await asyncio.sleep(0.1)
+        assert winner.has_call and not winner.closed
+        winner.receive(RECORD.pack(REPLY, 1, 0, 2) + b"ok")
+        assert await result == b"ok"
+
+
+@in_virtual_time
+async def test_only_the_first_stalled_race_keeps_waiting_and_it_may_still_win() -> None:
+    async with name_of(FIRST, SECOND, THIRD) as name:
+        name.hangs_up = FIRST
+        for _ in range(2):
             result = await name.start_call()
-            winner, loser = name.sockets
-            winner.welcome()
-            for _ in range(iterations):
-                await asyncio.sleep(0)
-            if not loser.closed:
-                loser.welcome()
-            assert loser.closed and not loser.has_call
-            await asyncio.sleep(0.1)
-            assert winner.has_call and not winner.closed
-            winner.receive(RECORD.pack(REPLY, 1, 0, 2) + b"ok")
-            assert await result == b"ok"
-
-    run(scenario())
-
-
-def test_only_the_first_stalled_race_keeps_waiting_and_it_may_still_win() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST, SECOND, THIRD) as name:
-            name.hangs_up = FIRST
-            for _ in range(2):
-                result = await name.start_call()
-                assert isinstance(await result, HandshakeFailed)
-                await asyncio.sleep(RETRY_SECONDS)
-            winner, loser = (socket for socket in name.sockets if not socket.closed)
-            winner.welcome()
-            await name.start_call()
-            assert winner.has_call and loser.closed and len(name.sockets) == 6
-
-    run(scenario())
+            assert isinstance(await result, HandshakeFailed)
+            await asyncio.sleep(RETRY_SECONDS)
+        winner, loser = (socket for socket in name.sockets if not socket.closed)
+        winner.welcome()
+        await name.start_call()
+        assert winner.has_call and loser.closed and len(name.sockets) == 6
 
 
 @pytest.mark.parametrize(("is_rejected", "logged"), [(True, 1), (False, 0)])
@@ -173,42 +170,38 @@ def test_a_rejection_by_all_machines_is_logged_if_no_call_reports_it(is_rejected
     ("login", "status", "first_again"),
     [(Login("app", "new"), DENIED, SECOND), (Login("app", "new"), REJECTED, FIRST), (None, DENIED, FIRST)],
 )
-def test_the_next_race_begins_at_a_failed_machine_only_to_repeat_a_login(login, status, first_again) -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST, SECOND, login=login) as name:
-            await name.start_call()
-            name.sockets[0].abort()
-            name.sockets[1].receive(pack_hello(status, b"no"))
-            await asyncio.sleep(2 * RETRY_SECONDS)
-            await name.start_call()
-            assert name.sockets[2].ip == first_again
-
-    run(scenario())
+@in_virtual_time
+async def test_the_next_race_begins_at_a_failed_machine_only_to_repeat_a_login(
+    login, status, first_again
+) -> None:
+    async with name_of(FIRST, SECOND, login=login) as name:
+        await name.start_call()
+        name.sockets[0].abort()
+        name.sockets[1].receive(pack_hello(status, b"no"))
+        await asyncio.sleep(2 * RETRY_SECONDS)
+        await name.start_call()
+        assert name.sockets[2].ip == first_again
 
 
 @pytest.mark.parametrize("refusing", [FIRST, SECOND])
-def test_a_refused_connection_is_reported_rather_than_a_missing_route(refusing: str) -> None:
+@in_virtual_time
+async def test_a_refused_connection_is_reported_rather_than_a_missing_route(refusing: str) -> None:
     async def connect(factory, ip: str, port: int) -> None:
         raise ConnectionRefusedError("refused") if ip == refusing else OSError("no route")
 
-    async def scenario() -> None:
-        async with name_of(FIRST, SECOND) as name:
-            asyncio.get_running_loop().create_connection = connect
-            assert str(await (await name.start_call())) == f"{ADDRESS}: cannot connect: refused"
-
-    run(scenario())
+    async with name_of(FIRST, SECOND) as name:
+        asyncio.get_running_loop().create_connection = connect
+        assert str(await (await name.start_call())) == f"{ADDRESS}: cannot connect: refused"
 
 
-def test_a_race_does_not_keep_waiting_for_silent_machines_after_a_denial() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST, SECOND) as name:
-            result = await name.start_call()
-            name.sockets[1].receive(pack_hello(DENIED, b"no"))
-            assert await result == reject(Code.DENIED, "no")
-            await asyncio.sleep(0.01)
-            assert name.sockets[0].closed
-
-    run(scenario())
+@in_virtual_time
+async def test_a_race_does_not_keep_waiting_for_silent_machines_after_a_denial() -> None:
+    async with name_of(FIRST, SECOND) as name:
+        result = await name.start_call()
+        name.sockets[1].receive(pack_hello(DENIED, b"no"))
+        assert await result == reject(Code.DENIED, "no")
+        await asyncio.sleep(0.01)
+        assert name.sockets[0].closed
 
 
 def test_a_loser_leaves_no_timer_although_its_transport_never_reports_the_close(caplog) -> None:
@@ -226,93 +219,81 @@ def test_a_loser_leaves_no_timer_although_its_transport_never_reports_the_close(
     assert not caplog.messages
 
 
-def test_a_denial_does_not_bring_back_an_address_that_has_left_the_name() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST, SECOND, login=Login("app", "wrong")) as name:
-            await name.start_call()
-            name.ips = [SECOND, THIRD]
-            name.dialer.candidates(ADDRESS)
-            await asyncio.sleep(2 * LOOKUP_DELAY)
-            name.sockets[0].receive(pack_hello(DENIED, b"no"))
-            await asyncio.sleep(LOOKUP_DELAY / 2)
-            assert {candidate.ip for candidate in name.dialer.candidates(ADDRESS)} == {SECOND, THIRD}
-
-    run(scenario())
+@in_virtual_time
+async def test_a_denial_does_not_bring_back_an_address_that_has_left_the_name() -> None:
+    async with name_of(FIRST, SECOND, login=Login("app", "wrong")) as name:
+        await name.start_call()
+        name.ips = [SECOND, THIRD]
+        name.dialer.candidates(ADDRESS)
+        await asyncio.sleep(2 * LOOKUP_DELAY)
+        name.sockets[0].receive(pack_hello(DENIED, b"no"))
+        await asyncio.sleep(LOOKUP_DELAY / 2)
+        assert {candidate.ip for candidate in name.dialer.candidates(ADDRESS)} == {SECOND, THIRD}
 
 
-def test_a_name_is_looked_up_again_at_a_limited_rate_and_not_after_the_close() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST) as name:
-            connection = Connection(ADDRESS, lambda: "c", lambda: None)
-            connection.rtt()
-            await asyncio.sleep(0.1)
-            for _ in range(15):
-                assert not connection.candidates()
-                await asyncio.sleep(LOOKUP_SECONDS / 10)
-            assert name.lookups == 3
-            await connection.close()
-            connection.candidates()
-            await asyncio.sleep(LOOKUP_SECONDS)
-            assert name.lookups == 3
-
-    run(scenario())
+@in_virtual_time
+async def test_a_name_is_looked_up_again_at_a_limited_rate_and_not_after_the_close() -> None:
+    async with name_of(FIRST) as name:
+        connection = Connection(ADDRESS, lambda: "c", lambda: None)
+        connection.rtt()
+        await asyncio.sleep(0.1)
+        for _ in range(15):
+            assert not connection.candidates()
+            await asyncio.sleep(LOOKUP_SECONDS / 10)
+        assert name.lookups == 3
+        await connection.close()
+        connection.candidates()
+        await asyncio.sleep(LOOKUP_SECONDS)
+        assert name.lookups == 3
 
 
-def test_neither_an_ip_address_nor_a_name_in_its_first_lookup_is_looked_up_again() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST) as name:
-            for address in (ADDRESS, f"{FIRST}:1"):
-                name.dialer.rtt(address)
-            name.dialer.candidates(ADDRESS)
-            await asyncio.sleep(0.1)
-            name.dialer.candidates(f"{FIRST}:1")
-            await asyncio.sleep(0.1)
-            assert name.lookups == 2
-
-    run(scenario())
+@in_virtual_time
+async def test_neither_an_ip_address_nor_a_name_in_its_first_lookup_is_looked_up_again() -> None:
+    async with name_of(FIRST) as name:
+        for address in (ADDRESS, f"{FIRST}:1"):
+            name.dialer.rtt(address)
+        name.dialer.candidates(ADDRESS)
+        await asyncio.sleep(0.1)
+        name.dialer.candidates(f"{FIRST}:1")
+        await asyncio.sleep(0.1)
+        assert name.lookups == 2
 
 
 # ---- A name with one address
 
 
-def test_the_time_to_connect_serves_as_the_rtt_until_the_welcome() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST) as name:
-            name.connect_seconds = 0.1
-            await name.start_call()
-            assert name.dialer.rtt(ADDRESS) == pytest.approx(LOOKUP_DELAY + 0.1)
-
-    run(scenario())
+@in_virtual_time
+async def test_the_time_to_connect_serves_as_the_rtt_until_the_welcome() -> None:
+    async with name_of(FIRST) as name:
+        name.connect_seconds = 0.1
+        await name.start_call()
+        assert name.dialer.rtt(ADDRESS) == pytest.approx(LOOKUP_DELAY + 0.1)
 
 
-def test_a_slow_attempt_is_closed_unused_if_a_later_one_has_connected() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST) as name:
-            name.connect_seconds = CONNECT_SECONDS + 0.5
-            assert isinstance(await (await name.start_call()), Unreachable)
+@in_virtual_time
+async def test_a_slow_attempt_is_closed_unused_if_a_later_one_has_connected() -> None:
+    async with name_of(FIRST) as name:
+        name.connect_seconds = CONNECT_SECONDS + 0.5
+        assert isinstance(await (await name.start_call()), Unreachable)
+        await asyncio.sleep(2 * RETRY_SECONDS)
+        name.connect_seconds = 0.0
+        await name.start_call()
+        await asyncio.sleep(0.5)
+        fast, slow = name.sockets
+        assert slow.closed and not slow.written and not fast.closed
+
+
+@in_virtual_time
+async def test_the_next_stream_waits_longer_for_a_server_that_had_stopped_replying() -> None:
+    async with name_of(FIRST) as name:
+        waits = []
+        for _ in range(2):
+            began, result = now(), await name.start_call()
+            name.sockets[-1].welcome()
+            assert "stopped replying" in str(await result)
+            waits.append(now() - began)
             await asyncio.sleep(2 * RETRY_SECONDS)
-            name.connect_seconds = 0.0
-            await name.start_call()
-            await asyncio.sleep(0.5)
-            fast, slow = name.sockets
-            assert slow.closed and not slow.written and not fast.closed
-
-    run(scenario())
-
-
-def test_the_next_stream_waits_longer_for_a_server_that_had_stopped_replying() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST) as name:
-            waits = []
-            for _ in range(2):
-                began, result = now(), await name.start_call()
-                name.sockets[-1].welcome()
-                assert "stopped replying" in str(await result)
-                waits.append(now() - began)
-                await asyncio.sleep(2 * RETRY_SECONDS)
-            assert waits[1] > waits[0] + 0.1
-
-    run(scenario())
+        assert waits[1] > waits[0] + 0.1
 
 
 @pytest.mark.parametrize(
@@ -326,19 +307,17 @@ def test_the_next_stream_waits_longer_for_a_server_that_had_stopped_replying() -
         (ssl.SSLError(1, "wrong version"), True, HandshakeFailed, "wrong version"),
     ],
 )
-def test_only_a_failure_of_tls_counts_as_a_failed_handshake(error, uses_tls, failure, reason) -> None:
+@in_virtual_time
+async def test_only_a_failure_of_tls_counts_as_a_failed_handshake(error, uses_tls, failure, reason) -> None:
     async def connect(*arguments, **options) -> None:
         raise error
 
-    async def scenario() -> None:
-        asyncio.get_running_loop().create_connection = connect
-        connection = Connection(f"{FIRST}:1", lambda: "c", lambda: None, object if uses_tls else None)
-        with pytest.raises(Unreachable) as raised:
-            await connection.call("echo", b"", 1.0)
-        await connection.close()
-        assert (raised.type, str(raised.value)) == (failure, f"{FIRST}:1: cannot connect: {reason}")
-
-    run(scenario())
+    asyncio.get_running_loop().create_connection = connect
+    connection = Connection(f"{FIRST}:1", lambda: "c", lambda: None, object if uses_tls else None)
+    with pytest.raises(Unreachable) as raised:
+        await connection.call("echo", b"", 1.0)
+    await connection.close()
+    assert (raised.type, str(raised.value)) == (failure, f"{FIRST}:1: cannot connect: {reason}")
 
 
 # ---- A founding id that is learned while streams exist
@@ -351,48 +330,42 @@ async def with_stream_to_founding(name: Name, address: str, founding: int) -> So
     return name.sockets[-1]
 
 
-def test_adopting_a_founding_closes_only_the_streams_to_other_foundings() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST) as name:
-            own, foreign, released, broken = [
-                await with_stream_to_founding(name, f"nodes.invalid:{port}", founding)
-                for port, founding in enumerate((1, 2, 0, 2), start=1)
-            ]
-            broken.abort()
-            for port in (9, 3):  # The first was never called, and the second reports no founding.
-                name.dialer.adopt_founding(f"nodes.invalid:{port}")
-            assert not name.dialer.founding.value and not foreign.closed
-            name.dialer.adopt_founding(ADDRESS)
-            assert [each.closed for each in (own, foreign, released)] == [False, True, False]
-
-    run(scenario())
+@in_virtual_time
+async def test_adopting_a_founding_closes_only_the_streams_to_other_foundings() -> None:
+    async with name_of(FIRST) as name:
+        own, foreign, released, broken = [
+            await with_stream_to_founding(name, f"nodes.invalid:{port}", founding)
+            for port, founding in enumerate((1, 2, 0, 2), start=1)
+        ]
+        broken.abort()
+        for port in (9, 3):  # The first was never called, and the second reports no founding.
+            name.dialer.adopt_founding(f"nodes.invalid:{port}")
+        assert not name.dialer.founding.value and not foreign.closed
+        name.dialer.adopt_founding(ADDRESS)
+        assert [each.closed for each in (own, foreign, released)] == [False, True, False]
 
 
 @pytest.mark.parametrize(("founding", "is_used"), [(1, True), (2, False)])
-def test_a_handshake_that_overlaps_the_adoption_is_judged_by_its_own_welcome(founding, is_used) -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST) as name:
-            (await with_stream_to_founding(name, ADDRESS, 2)).abort()
-            await with_stream_to_founding(name, "nodes.invalid:2", 1)
-            await name.start_call()
-            name.dialer.adopt_founding("nodes.invalid:2")
-            socket = name.sockets[-1]
-            assert not socket.closed
-            socket.welcome(founding)
-            assert socket.has_call == is_used and socket.closed != is_used
-
-    run(scenario())
+@in_virtual_time
+async def test_a_handshake_that_overlaps_the_adoption_is_judged_by_its_own_welcome(founding, is_used) -> None:
+    async with name_of(FIRST) as name:
+        (await with_stream_to_founding(name, ADDRESS, 2)).abort()
+        await with_stream_to_founding(name, "nodes.invalid:2", 1)
+        await name.start_call()
+        name.dialer.adopt_founding("nodes.invalid:2")
+        socket = name.sockets[-1]
+        assert not socket.closed
+        socket.welcome(founding)
+        assert socket.has_call == is_used and socket.closed != is_used
 
 
-def test_a_connection_without_a_founding_id_takes_no_stream_for_foreign() -> None:
-    async def scenario() -> None:
-        async with name_of(FIRST) as name:
-            connection = Connection(ADDRESS, lambda: "c", lambda: None)
-            connection.keep_open()
-            await asyncio.sleep(0.1)
-            name.sockets[0].welcome(founding=2)
-            connection.drop_foreign_stream()
-            assert not name.sockets[0].closed
-            await connection.close()
-
-    run(scenario())
+@in_virtual_time
+async def test_a_connection_without_a_founding_id_takes_no_stream_for_foreign() -> None:
+    async with name_of(FIRST) as name:
+        connection = Connection(ADDRESS, lambda: "c", lambda: None)
+        connection.keep_open()
+        await asyncio.sleep(0.1)
+        name.sockets[0].welcome(founding=2)
+        connection.drop_foreign_stream()
+        assert not name.sockets[0].closed
+        await connection.close()

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from shardkv.wire.security import client_expiry
 from shardkv.wire.security.client_contexts import ClientContexts
 from shardkv.wire.security.validity import validities_in
+from tests.helpers.runners import on_a_real_loop
 from tests.helpers.waiting import eventually
 from tests.wire.own_ca import new_ca, new_leaf, new_user, revocation_list, write_files
-from tests.wire.real_loop import on_a_real_loop
 from tests.wire.tls_process import ROOT, Process
 
 DAY = 86_400

@@ -30,55 +30,54 @@ from shardkv.wire.rpc.stream import (
     pack_hello,
 )
 from shardkv.wire.security.auth import LOGIN, LoginKind
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.wire.acceptor_scene import Scene, run_scenario
 from tests.wire.certificates import certify
 from tests.wire.raw_records import anonymous_hello
 
 
-def test_half_a_hello_costs_as_little_as_silence() -> None:
-    async def work(scene: Scene) -> None:
-        await scene.open(unauthenticated=100, hello_seconds=60)
-        accepting, begun = scene.listener.acceptor, 0
-        factory, spoke, looks = accepting._factory, accepting._on_readable, 0
+@run_with(run_scenario)
+async def test_half_a_hello_costs_as_little_as_silence(scene: Scene) -> None:
+    await scene.open(unauthenticated=100, hello_seconds=60)
+    accepting, begun = scene.listener.acceptor, 0
+    factory, spoke, looks = accepting._factory, accepting._on_readable, 0
 
-        def counted(inbound: Inbound) -> asyncio.BaseProtocol:
-            nonlocal begun
-            begun += 1
-            return factory(inbound)
+    def counted(inbound: Inbound) -> asyncio.BaseProtocol:
+        nonlocal begun
+        begun += 1
+        return factory(inbound)
 
-        def looked(inbound: Inbound) -> None:
-            nonlocal looks
-            looks += 1
-            spoke(inbound)
+    def looked(inbound: Inbound) -> None:
+        nonlocal looks
+        looks += 1
+        spoke(inbound)
 
-        accepting._factory, accepting._on_readable = counted, looked  # type: ignore[method-assign]
-        hello = anonymous_hello("c")
-        slow = scene.connect()
-        for byte in hello[:-1]:
-            slow.send(bytes([byte]))
-            await asyncio.sleep(0.001)
-        assert begun == 0 and looks == 1
-        slow.send(hello[-1:])
-        _, status, length = HELLO.unpack(await scene._receive(slow, HELLO.size))
-        assert status == WELCOME and begun == 1
-        await scene._receive(slow, length)
-        slow.send(RECORD.pack(PING, 0, 0, 0))  # This record is shorter than the hello.
-        kind, *_ = RECORD.unpack(await scene._receive(slow, RECORD.size))
-        assert kind == PONG
-        scene.connect().close()
-        await eventually(lambda: accepting.status().accepted == 2 and accepting.status().strangers == 1)
-        assert begun == 1, "some callers only check whether the port is open"
-        for given_up in (b"S", hello[:3], hello[:40]):
-            gone = scene.connect()
-            gone.send(given_up)
-            gone.shutdown(socket.SHUT_WR)
-            assert await scene.is_closed(gone)
-        too_long = scene.connect()
-        too_long.send(HELLO.pack(MAGIC, PROTOCOL_VERSION, 60_000))
-        assert await scene.is_closed(too_long), "the server does not wait for the remaining bytes"
-
-    run_scenario(work)
+    accepting._factory, accepting._on_readable = counted, looked  # type: ignore[method-assign]
+    hello = anonymous_hello("c")
+    slow = scene.connect()
+    for byte in hello[:-1]:
+        slow.send(bytes([byte]))
+        await asyncio.sleep(0.001)
+    assert begun == 0 and looks == 1
+    slow.send(hello[-1:])
+    _, status, length = HELLO.unpack(await scene._receive(slow, HELLO.size))
+    assert status == WELCOME and begun == 1
+    await scene._receive(slow, length)
+    slow.send(RECORD.pack(PING, 0, 0, 0))  # This record is shorter than the hello.
+    kind, *_ = RECORD.unpack(await scene._receive(slow, RECORD.size))
+    assert kind == PONG
+    scene.connect().close()
+    await eventually(lambda: accepting.status().accepted == 2 and accepting.status().strangers == 1)
+    assert begun == 1, "some callers only check whether the port is open"
+    for given_up in (b"S", hello[:3], hello[:40]):
+        gone = scene.connect()
+        gone.send(given_up)
+        gone.shutdown(socket.SHUT_WR)
+        assert await scene.is_closed(gone)
+    too_long = scene.connect()
+    too_long.send(HELLO.pack(MAGIC, PROTOCOL_VERSION, 60_000))
+    assert await scene.is_closed(too_long), "the server does not wait for the remaining bytes"
 
 
 def test_a_hello_arrives_in_pieces_where_the_system_cannot_wait_for_all_of_it(
@@ -99,27 +98,25 @@ def test_a_hello_arrives_in_pieces_where_the_system_cannot_wait_for_all_of_it(
 
 
 @pytest.mark.processes
-def test_a_large_hello_of_tls_that_comes_in_pieces_is_served(tmp_path: Path) -> None:
-    async def work(scene: Scene) -> None:
-        tls = certify(tmp_path, "node")
-        await scene.open(tls)
-        context = tls.client()
-        context.set_alpn_protocols([f"protocol {number}" for number in range(400)])
-        arrived, leaving = ssl.MemoryBIO(), ssl.MemoryBIO()
-        client, connection = context.wrap_bio(arrived, leaving, server_hostname="127.0.0.1"), scene.connect()
+@run_with(run_scenario)
+async def test_a_large_hello_of_tls_that_comes_in_pieces_is_served(scene: Scene, *, tmp_path: Path) -> None:
+    tls = certify(tmp_path, "node")
+    await scene.open(tls)
+    context = tls.client()
+    context.set_alpn_protocols([f"protocol {number}" for number in range(400)])
+    arrived, leaving = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, connection = context.wrap_bio(arrived, leaving, server_hostname="127.0.0.1"), scene.connect()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        client.do_handshake()
+    hello = leaving.read()
+    assert len(hello) > ACCEPTOR_OPTIONS.max_awaited_bytes
+    for begin in range(0, len(hello), 1500):
+        connection.send(hello[begin : begin + 1500])
+        await asyncio.sleep(0.005)
+    while client.version() is None:
+        arrived.write(await scene._receive(connection, 1))
         with contextlib.suppress(ssl.SSLWantReadError):
             client.do_handshake()
-        hello = leaving.read()
-        assert len(hello) > ACCEPTOR_OPTIONS.max_awaited_bytes
-        for begin in range(0, len(hello), 1500):
-            connection.send(hello[begin : begin + 1500])
-            await asyncio.sleep(0.005)
-        while client.version() is None:
-            arrived.write(await scene._receive(connection, 1))
-            with contextlib.suppress(ssl.SSLWantReadError):
-                client.do_handshake()
-
-    run_scenario(work)
 
 
 @pytest.mark.parametrize(
@@ -134,51 +131,49 @@ def test_a_large_hello_of_tls_that_comes_in_pieces_is_served(tmp_path: Path) -> 
     ],
     ids=["malformed", "another version", "another cluster", "no login", "half", "one byte"],
 )
-def test_a_caller_that_left_without_a_login_is_a_suspect_once_the_users_are_loaded(hello: bytes) -> None:
-    async def work(scene: Scene) -> None:
-        await scene.open(unauthenticated=100)
-        accepting = scene.listener.acceptor
-        for knows_users in (False, True):
-            accepting.users = UserRules(has_users=lambda known=knows_users: known)
-            caller = scene.connect("127.0.0.2")
-            caller.send(hello)
-            caller.shutdown(socket.SHUT_WR)
-            assert await scene.is_closed(caller)
-            await eventually(lambda: accepting.status().strangers == 0)
-            assert accepting._handshakes.is_suspect("127.0.0.2") == knows_users
+@run_with(run_scenario)
+async def test_a_caller_that_left_without_a_login_is_a_suspect_once_the_users_are_loaded(
+    scene: Scene, *, hello: bytes
+) -> None:
+    await scene.open(unauthenticated=100)
+    accepting = scene.listener.acceptor
+    for knows_users in (False, True):
+        accepting.users = UserRules(has_users=lambda known=knows_users: known)
+        caller = scene.connect("127.0.0.2")
+        caller.send(hello)
+        caller.shutdown(socket.SHUT_WR)
+        assert await scene.is_closed(caller)
+        await eventually(lambda: accepting.status().strangers == 0)
+        assert accepting._handshakes.is_suspect("127.0.0.2") == knows_users
 
-    run_scenario(work)
 
-
-def test_a_user_with_too_many_connections_does_not_make_the_address_a_suspect() -> None:
-    async def work(scene: Scene) -> None:
-        await scene.open()
-        accepting = scene.listener.acceptor
-        accepting.users = UserRules(max_connections_of=lambda user: 1)
-        await scene.login("user", "127.0.0.3")
-        for _ in range(2):
-            (await scene.login("user", "127.0.0.2")).close()
-            await eventually(lambda: accepting.status().strangers == 0)
-        assert not accepting._handshakes.is_suspect("127.0.0.2")
-
-    run_scenario(work)
+@run_with(run_scenario)
+async def test_a_user_with_too_many_connections_does_not_make_the_address_a_suspect(scene: Scene) -> None:
+    await scene.open()
+    accepting = scene.listener.acceptor
+    accepting.users = UserRules(max_connections_of=lambda user: 1)
+    await scene.login("user", "127.0.0.3")
+    for _ in range(2):
+        (await scene.login("user", "127.0.0.2")).close()
+        await eventually(lambda: accepting.status().strangers == 0)
+    assert not accepting._handshakes.is_suspect("127.0.0.2")
 
 
 @pytest.mark.costly
-def test_a_client_that_is_late_once_makes_no_suspect_of_an_address_where_others_log_in() -> None:
-    async def work(scene: Scene) -> None:
-        await scene.open()
-        accepting = scene.listener.acceptor
-        await scene.login("user", "127.0.0.2")
-        late = scene.connect("127.0.0.2")
-        late.send(anonymous_hello("c"))
-        await scene._receive(late, HELLO.size)
-        accepting._hello_seconds = 0.0
-        assert await scene.is_closed(late)
-        await asyncio.sleep(0.01)  # The end of the connection is reported twice.
-        assert not accepting._handshakes.is_suspect("127.0.0.2")
-
-    run_scenario(work)
+@run_with(run_scenario)
+async def test_a_client_that_is_late_once_makes_no_suspect_of_an_address_where_others_log_in(
+    scene: Scene,
+) -> None:
+    await scene.open()
+    accepting = scene.listener.acceptor
+    await scene.login("user", "127.0.0.2")
+    late = scene.connect("127.0.0.2")
+    late.send(anonymous_hello("c"))
+    await scene._receive(late, HELLO.size)
+    accepting._hello_seconds = 0.0
+    assert await scene.is_closed(late)
+    await asyncio.sleep(0.01)  # The end of the connection is reported twice.
+    assert not accepting._handshakes.is_suspect("127.0.0.2")
 
 
 def test_a_caller_that_failed_to_log_in_waits_before_its_next_try_and_blocks_no_other(

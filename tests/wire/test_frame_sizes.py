@@ -8,6 +8,7 @@ from shardkv.client.core.transport.dispatcher import BATCHER_OPTIONS
 from shardkv.wire.kv import frames
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import OneGroup
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 
 SIZE = 100_000
@@ -38,20 +39,17 @@ async def test_a_clerk_that_reads_large_values_requests_few_at_a_time(
     assert sum(asked) == 100 and max(asked) <= BATCHER_OPTIONS.max_reply_bytes // SIZE
 
 
-def test_the_remainder_of_a_long_reply_is_requested_at_once() -> None:
+@in_virtual_time
+async def test_the_remainder_of_a_long_reply_is_requested_at_once() -> None:
     """The servers serve a part of each frame, so there is no reason to back off between frames."""
-
-    async def scenario() -> None:
-        group, loop = OneGroup(), asyncio.get_running_loop()
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
-            keys = [f"{n}" for n in range(200)]
-            await asyncio.gather(*(clerk.put(key, bytes(SIZE)) for key in keys))
-            group.frames.clear()
-            began = loop.time()
-            await asyncio.gather(*map(clerk.get, keys))
-            assert len(group.frames) >= 4 and loop.time() == began
-
-    run(scenario())
+    group, loop = OneGroup(), asyncio.get_running_loop()
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        keys = [f"{n}" for n in range(200)]
+        await asyncio.gather(*(clerk.put(key, bytes(SIZE)) for key in keys))
+        group.frames.clear()
+        began = loop.time()
+        await asyncio.gather(*map(clerk.get, keys))
+        assert len(group.frames) >= 4 and loop.time() == began
 
 
 @against_one_group

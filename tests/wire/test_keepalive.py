@@ -34,6 +34,7 @@ from shardkv.wire.rpc.stream import (
 )
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util.address import split_address
+from tests.helpers.runners import run_with
 from tests.sim.loop import run
 from tests.wire.cable import Cable, End
 from tests.wire.raw_records import anonymous_hello
@@ -88,101 +89,95 @@ def test_both_ends_give_up_a_stream_whose_cable_is_out_and_the_next_message_dial
     on_a_cable(scenario)
 
 
-def test_a_stream_without_traffic_and_a_call_that_takes_long_are_kept() -> None:
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        assert await connection.call("slow", b"1", 20.0) == b"1"
-        assert not broke and len(cable.streams) == 1
+@run_with(on_a_cable)
+async def test_a_stream_without_traffic_and_a_call_that_takes_long_are_kept(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
+    assert await connection.call("slow", b"1", 20.0) == b"1"
+    assert not broke and len(cable.streams) == 1
 
-    on_a_cable(scenario)
 
-
-def test_the_first_message_after_a_long_idle_time_soon_detects_a_dead_peer() -> None:
+@run_with(on_a_cable)
+async def test_the_first_message_after_a_long_idle_time_soon_detects_a_dead_peer(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
     """An idle stream is pinged rarely, and Raft's one-way messages have no replies whose absence would show."""
-
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        assert await connection.call("echo", b"1", 1.0) == b"1"
-        assert connection._stream is not None
-        while connection._stream.keepalive.ping_interval < MAX_PING_SECONDS:
-            await asyncio.sleep(0.05)
-        cable.plugged = False
-        pulled = asyncio.get_running_loop().time()
-        while not broke:
-            connection.send_message("raft", b"mail")
-            await asyncio.sleep(0.02)
-        assert broke[0] - pulled < MAX_PING_SECONDS / 2
-
-    on_a_cable(scenario)
-
-
-def test_an_unanswered_call_closes_a_stream_that_receives_nothing() -> None:
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        assert await connection.call("echo", b"1", 1.0) == b"1"
-        cable.plugged = False
-        with pytest.raises(Unreachable, match="it has stopped replying"):
-            await connection.call("echo", b"2", 10 * PING_SECONDS)
+    assert await connection.call("echo", b"1", 1.0) == b"1"
+    assert connection._stream is not None
+    while connection._stream.keepalive.ping_interval < MAX_PING_SECONDS:
         await asyncio.sleep(0.05)
-        assert broke, "the next call dials again, without waiting for the rest of the silence"
+    cable.plugged = False
+    pulled = asyncio.get_running_loop().time()
+    while not broke:
+        connection.send_message("raft", b"mail")
+        await asyncio.sleep(0.02)
+    assert broke[0] - pulled < MAX_PING_SECONDS / 2
 
-    on_a_cable(scenario)
+
+@run_with(on_a_cable)
+async def test_an_unanswered_call_closes_a_stream_that_receives_nothing(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
+    assert await connection.call("echo", b"1", 1.0) == b"1"
+    cable.plugged = False
+    with pytest.raises(Unreachable, match="it has stopped replying"):
+        await connection.call("echo", b"2", 10 * PING_SECONDS)
+    await asyncio.sleep(0.05)
+    assert broke, "the next call dials again, without waiting for the rest of the silence"
 
 
-def test_a_background_call_pings_half_as_often_and_still_detects_a_dead_peer() -> None:
+@run_with(on_a_cable)
+async def test_a_background_call_pings_half_as_often_and_still_detects_a_dead_peer(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
     """Each process of a cluster always has such a call in flight, and its pings would dominate an idle one's
     wake-ups.
     """
-
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        asked = {}
-        for method in ("kv.read", "ctl.accounts"):
-            assert await connection.call("echo", b"1", 1.0) == b"1"
-            assert connection._stream is not None
-            while connection._stream.keepalive.ping_interval < MAX_PING_SECONDS:
-                await asyncio.sleep(0.5)
-            asked[method] = 0
-            with patch.object(connection._stream, "send_record", wraps=connection._stream.send_record) as put:
-                await connection.call(method, b"20", 30.0)
-            asked[method] = sum(call.args[0] == PING for call in put.mock_calls)
-        assert asked["ctl.accounts"] <= asked["kv.read"] / 2
-        cable.plugged = False
-        pulled = asyncio.get_running_loop().time()
-        with pytest.raises(Unreachable, match="it has stopped replying"):
-            await connection.call("ctl.accounts", b"20", 30.0)
-        assert (
-            asyncio.get_running_loop().time() - pulled <= BACKGROUND_PING_SECONDS + 2 * MIN_PONG_TIMEOUT_SECONDS
-        )
-
-    on_a_cable(scenario)
+    asked = {}
+    for method in ("kv.read", "ctl.accounts"):
+        assert await connection.call("echo", b"1", 1.0) == b"1"
+        assert connection._stream is not None
+        while connection._stream.keepalive.ping_interval < MAX_PING_SECONDS:
+            await asyncio.sleep(0.5)
+        asked[method] = 0
+        with patch.object(connection._stream, "send_record", wraps=connection._stream.send_record) as put:
+            await connection.call(method, b"20", 30.0)
+        asked[method] = sum(call.args[0] == PING for call in put.mock_calls)
+    assert asked["ctl.accounts"] <= asked["kv.read"] / 2
+    cable.plugged = False
+    pulled = asyncio.get_running_loop().time()
+    with pytest.raises(Unreachable, match="it has stopped replying"):
+        await connection.call("ctl.accounts", b"20", 30.0)
+    assert asyncio.get_running_loop().time() - pulled <= BACKGROUND_PING_SECONDS + 2 * MIN_PONG_TIMEOUT_SECONDS
 
 
-def test_a_late_reply_to_a_background_call_does_not_close_the_stream() -> None:
+@run_with(on_a_cable)
+async def test_a_late_reply_to_a_background_call_does_not_close_the_stream(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
     """No ping has been sent when the call times out, so the silence proves nothing. Closing would fail other
     calls too.
     """
-
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        assert await connection.call("echo", b"1", 1.0) == b"1"
-        await asyncio.sleep(4 * MAX_PING_SECONDS)
-        other = asyncio.create_task(connection.call("ctl.accounts", b"4", 9.0))
-        with pytest.raises(Unreachable, match="no reply within 2 s"):
-            await connection.call("ctl.report", b"3", 2.0)
-        assert await other == b"4"
-
-    on_a_cable(scenario)
+    assert await connection.call("echo", b"1", 1.0) == b"1"
+    await asyncio.sleep(4 * MAX_PING_SECONDS)
+    other = asyncio.create_task(connection.call("ctl.accounts", b"4", 9.0))
+    with pytest.raises(Unreachable, match="no reply within 2 s"):
+        await connection.call("ctl.report", b"3", 2.0)
+    assert await other == b"4"
 
 
-def test_a_slow_link_is_not_mistaken_for_a_dead_peer() -> None:
+@run_with(on_a_cable)
+async def test_a_slow_link_is_not_mistaken_for_a_dead_peer(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
     """At 10 Mbit/s, a ping waits behind 8 MB of log. If that closed the stream, the replica would never catch
     up.
     """
-
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        assert await connection.call("echo", b"1", 5.0) == b"1"
-        cable.bytes_per_second = 1 << 20
-        connection.send_message("raft", bytes(5 << 20))
-        assert await connection.call("echo", b"2", 25.0) == b"2"
-        assert cable.one_way_messages == [bytes(5 << 20)] and not broke
-
-    on_a_cable(scenario)
+    assert await connection.call("echo", b"1", 5.0) == b"1"
+    cable.bytes_per_second = 1 << 20
+    connection.send_message("raft", bytes(5 << 20))
+    assert await connection.call("echo", b"2", 25.0) == b"2"
+    assert cable.one_way_messages == [bytes(5 << 20)] and not broke
 
 
 def test_a_ping_may_take_as_long_as_the_rtt() -> None:
@@ -207,160 +202,156 @@ def test_a_ping_may_take_as_long_as_the_rtt() -> None:
 
 
 @pytest.mark.parametrize("ways", [1, 3])
-def test_a_server_a_second_away_is_reached_and_its_stream_is_kept(ways: int) -> None:
+@run_with(on_a_cable)
+async def test_a_server_a_second_away_is_reached_and_its_stream_is_kept(
+    cable: Cable, connection: Connection, broke: list[float], *, ways: int
+) -> None:
     """Neither the connection timeout nor the keepalive of an idle stream may be too short for this RTT."""
-
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        loop, cable.delay, cable.ways = asyncio.get_running_loop(), 1.0, ways
-        connection.send_message("raft", b"old")
-        with pytest.raises(Unreachable) as raised:
-            await connection.call("echo", b"1", 60.0)
-        assert not raised.value.was_sent and loop.time() <= CONNECT_SECONDS, "another replica may be nearer"
-        while True:
-            try:
-                assert await connection.call("echo", b"1", 60.0) == b"1"
-                break
-            except Unreachable:
-                await asyncio.sleep(0.05)
-        assert loop.time() < 2 * cable.delay * (ways + 2) + 0.1, (
-            "this covers the connection, the welcome and the reply"
-        )
-        broke.clear()
-        for pause in (0.5, 5.0, 60.0):
-            await asyncio.sleep(pause)
-            assert await connection.call("echo", b"2", 60.0) == b"2"
-        assert not broke and len(cable.streams) == 1 and not cable.one_way_messages, (
-            "a stale one-way message is dropped"
-        )
-        cable.streams[0].abort()
-        await asyncio.sleep(2 * cable.delay)
-        assert broke
-        while len(cable.streams) == 1:
-            connection.send_message("raft", b"new")
+    loop, cable.delay, cable.ways = asyncio.get_running_loop(), 1.0, ways
+    connection.send_message("raft", b"old")
+    with pytest.raises(Unreachable) as raised:
+        await connection.call("echo", b"1", 60.0)
+    assert not raised.value.was_sent and loop.time() <= CONNECT_SECONDS, "another replica may be nearer"
+    while True:
+        try:
+            assert await connection.call("echo", b"1", 60.0) == b"1"
+            break
+        except Unreachable:
             await asyncio.sleep(0.05)
-            assert loop.time() < 120, "it is reached again"
+    assert loop.time() < 2 * cable.delay * (ways + 2) + 0.1, (
+        "this covers the connection, the welcome and the reply"
+    )
+    broke.clear()
+    for pause in (0.5, 5.0, 60.0):
+        await asyncio.sleep(pause)
+        assert await connection.call("echo", b"2", 60.0) == b"2"
+    assert not broke and len(cable.streams) == 1 and not cable.one_way_messages, (
+        "a stale one-way message is dropped"
+    )
+    cable.streams[0].abort()
+    await asyncio.sleep(2 * cable.delay)
+    assert broke
+    while len(cable.streams) == 1:
+        connection.send_message("raft", b"new")
+        await asyncio.sleep(0.05)
+        assert loop.time() < 120, "it is reached again"
 
-    on_a_cable(scenario)
 
-
-def test_a_server_is_reached_soon_after_its_cable_is_in_again() -> None:
+@run_with(on_a_cable)
+async def test_a_server_is_reached_soon_after_its_cable_is_in_again(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
     """An older pending attempt must not block a new one for ten seconds, during which no leader could be
     elected.
     """
-
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        loop, cable.plugged = asyncio.get_running_loop(), False
-        for _ in range(3):
-            with pytest.raises(Unreachable):
-                await connection.call("echo", b"1", 60.0)
-            await asyncio.sleep(0.1)
-        cable.plugged, since = True, loop.time()
-        while True:
-            try:
-                assert await connection.call("echo", b"1", 60.0) == b"1"
-                break
-            except Unreachable:
-                await asyncio.sleep(0.05)
-        assert loop.time() - since < CONNECT_SECONDS + 0.2
-
-    on_a_cable(scenario)
-
-
-def test_a_connection_that_comes_after_a_quicker_one_is_closed() -> None:
-    """Otherwise it would replace the connection in use, which would never be closed."""
-
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        cable.delay = 1.5
+    loop, cable.plugged = asyncio.get_running_loop(), False
+    for _ in range(3):
         with pytest.raises(Unreachable):
             await connection.call("echo", b"1", 60.0)
-        cable.delay = 0.01
         await asyncio.sleep(0.1)
-        assert await connection.call("slow", b"2", 60.0) == b"2"
-        used, spare = cable.streams
-        assert used._transport is not None and spare._transport is None
+    cable.plugged, since = True, loop.time()
+    while True:
+        try:
+            assert await connection.call("echo", b"1", 60.0) == b"1"
+            break
+        except Unreachable:
+            await asyncio.sleep(0.05)
+    assert loop.time() - since < CONNECT_SECONDS + 0.2
 
-    on_a_cable(scenario)
+
+@run_with(on_a_cable)
+async def test_a_connection_that_comes_after_a_quicker_one_is_closed(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
+    """Otherwise it would replace the connection in use, which would never be closed."""
+    cable.delay = 1.5
+    with pytest.raises(Unreachable):
+        await connection.call("echo", b"1", 60.0)
+    cable.delay = 0.01
+    await asyncio.sleep(0.1)
+    assert await connection.call("slow", b"2", 60.0) == b"2"
+    used, spare = cable.streams
+    assert used._transport is not None and spare._transport is None
 
 
-def test_the_delay_of_a_busy_server_in_greeting_does_not_count_as_rtt() -> None:
+@run_with(on_a_cable)
+async def test_the_delay_of_a_busy_server_in_greeting_does_not_count_as_rtt(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
     """Otherwise a clerk would turn to replicas that are farther away, and wait long for this one if it dies."""
 
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        async def dial(factory, host, port, ssl=None):  # type: ignore[no-untyped-def]
-            made = await cable.dial(factory, host, port)
-            cable.delay = 1.0
-            return made
+    async def dial(factory, host, port, ssl=None):  # type: ignore[no-untyped-def]
+        made = await cable.dial(factory, host, port)
+        cable.delay = 1.0
+        return made
 
-        asyncio.get_running_loop().create_connection, cable.delay = dial, 0.01  # type: ignore[method-assign]
-        asked = asyncio.create_task(connection.call("echo", b"1", 60.0))
-        await asyncio.sleep(0.5)
-        cable.delay = 0.01
-        assert await asked == b"1" and connection.rtt() < 0.03
-        stream = connection._stream
-        assert stream is not None and stream.keepalive.pong_timeout > 1.0, "it may still be busy"
-        await asyncio.sleep(60.0)
-        assert stream.keepalive.pong_timeout == MIN_PONG_TIMEOUT_SECONDS
-
-    on_a_cable(scenario)
+    asyncio.get_running_loop().create_connection, cable.delay = dial, 0.01  # type: ignore[method-assign]
+    asked = asyncio.create_task(connection.call("echo", b"1", 60.0))
+    await asyncio.sleep(0.5)
+    cable.delay = 0.01
+    assert await asked == b"1" and connection.rtt() < 0.03
+    stream = connection._stream
+    assert stream is not None and stream.keepalive.pong_timeout > 1.0, "it may still be busy"
+    await asyncio.sleep(60.0)
+    assert stream.keepalive.pong_timeout == MIN_PONG_TIMEOUT_SECONDS
 
 
-def test_a_connection_that_comes_at_the_last_moment_is_used() -> None:
+@run_with(on_a_cable)
+async def test_a_connection_that_comes_at_the_last_moment_is_used(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
     """uvloop runs its timers before it resumes the task that has connected. That stream must not leak."""
 
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        async def dial(factory, host, port, ssl=None):  # type: ignore[no-untyped-def]
-            made = await cable.dial(factory, host, port)
-            await asyncio.sleep(CONNECT_SECONDS)
-            return made
+    async def dial(factory, host, port, ssl=None):  # type: ignore[no-untyped-def]
+        made = await cable.dial(factory, host, port)
+        await asyncio.sleep(CONNECT_SECONDS)
+        return made
 
-        asyncio.get_running_loop().create_connection = dial  # type: ignore[method-assign]
-        assert await connection.call("slow", b"1", 60.0) == b"1"
-        assert not broke and len(cable.streams) == 1
-
-    on_a_cable(scenario)
+    asyncio.get_running_loop().create_connection = dial  # type: ignore[method-assign]
+    assert await connection.call("slow", b"1", 60.0) == b"1"
+    assert not broke and len(cable.streams) == 1
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_an_attempt_that_is_cancelled_as_it_succeeds_leaves_no_keepalive_timer(is_closed: bool) -> None:
+@run_with(on_a_cable)
+async def test_an_attempt_that_is_cancelled_as_it_succeeds_leaves_no_keepalive_timer(
+    cable: Cable, connection: Connection, broke: list[float], *, is_closed: bool
+) -> None:
     """uvloop closes such a connection without a callback, so its timer would raise every half second."""
+    made = list[asyncio.Protocol]()
 
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        made = list[asyncio.Protocol]()
+    class Closed(End):
+        def abort(self) -> None: ...
 
-        class Closed(End):
-            def abort(self) -> None: ...
-
-        async def dial(factory, host, port, ssl=None):  # type: ignore[no-untyped-def]
-            made.append(factory())
-            made[0].connection_made(Closed(cable, made[0]))
-            if is_closed:
-                await asyncio.get_running_loop().create_future()
-            raise TimeoutError
-
-        asyncio.get_running_loop().create_connection = dial  # type: ignore[method-assign]
-        asked = asyncio.create_task(connection.call("echo", b"1", 60.0))
-        await asyncio.sleep(0.1)
+    async def dial(factory, host, port, ssl=None):  # type: ignore[no-untyped-def]
+        made.append(factory())
+        made[0].connection_made(Closed(cable, made[0]))
         if is_closed:
-            await connection.close()
-        with pytest.raises(Unreachable):
-            await asked
-        assert made[0]._keepalive_timer.cancelled()  # type: ignore[attr-defined]
+            await asyncio.get_running_loop().create_future()
+        raise TimeoutError
 
-    on_a_cable(scenario)
+    asyncio.get_running_loop().create_connection = dial  # type: ignore[method-assign]
+    asked = asyncio.create_task(connection.call("echo", b"1", 60.0))
+    await asyncio.sleep(0.1)
+    if is_closed:
+        await connection.close()
+    with pytest.raises(Unreachable):
+        await asked
+    assert made[0]._keepalive_timer.cancelled()  # type: ignore[attr-defined]
 
 
-def test_an_unanswered_call_keeps_a_stream_on_which_other_calls_get_replies() -> None:
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        slow = asyncio.create_task(connection.call("slow", b"1", 2 * PING_SECONDS))
-        while not slow.done():
-            assert await connection.call("echo", b"2", 5.0) == b"2"
-            await asyncio.sleep(0.05)
-        with pytest.raises(Unreachable, match="no reply within"):
-            slow.result()
-        assert await connection.call("echo", b"3", 5.0) == b"3"
-        assert not broke and len(cable.streams) == 1
-
-    on_a_cable(scenario)
+@run_with(on_a_cable)
+async def test_an_unanswered_call_keeps_a_stream_on_which_other_calls_get_replies(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
+    slow = asyncio.create_task(connection.call("slow", b"1", 2 * PING_SECONDS))
+    while not slow.done():
+        assert await connection.call("echo", b"2", 5.0) == b"2"
+        await asyncio.sleep(0.05)
+    with pytest.raises(Unreachable, match="no reply within"):
+        slow.result()
+    assert await connection.call("echo", b"3", 5.0) == b"3"
+    assert not broke and len(cable.streams) == 1
 
 
 @pytest.mark.costly
@@ -459,17 +450,17 @@ def test_a_delayed_check_pings_before_it_gives_up() -> None:
     assert now - asked_at == DEAD_PEER_SECONDS - PING_SECONDS
 
 
-def test_a_one_way_message_that_can_wait_triggers_no_pings() -> None:
-    async def scenario(cable: Cable, connection: Connection, broke: list[float]) -> None:
-        assert await connection.call("echo", b"1", 1.0) == b"1"
-        assert connection._stream is not None
-        while connection._stream.keepalive.ping_interval < MAX_PING_SECONDS:
-            await asyncio.sleep(0.05)
-        for can_wait in (True, False):
-            connection.send_message("raft", b"mail", can_wait=can_wait)
-            assert (connection._stream.keepalive.ping_interval == MAX_PING_SECONDS) is can_wait
-
-    on_a_cable(scenario)
+@run_with(on_a_cable)
+async def test_a_one_way_message_that_can_wait_triggers_no_pings(
+    cable: Cable, connection: Connection, broke: list[float]
+) -> None:
+    assert await connection.call("echo", b"1", 1.0) == b"1"
+    assert connection._stream is not None
+    while connection._stream.keepalive.ping_interval < MAX_PING_SECONDS:
+        await asyncio.sleep(0.05)
+    for can_wait in (True, False):
+        connection.send_message("raft", b"mail", can_wait=can_wait)
+        assert (connection._stream.keepalive.ping_interval == MAX_PING_SECONDS) is can_wait
 
 
 def test_an_idle_stream_is_pinged_less_and_less_often() -> None:
@@ -547,18 +538,16 @@ def test_a_valid_address_is_split_into_host_and_port(address: str, parts: tuple[
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux has it")
-def test_the_kernel_watches_both_ends() -> None:
-    async def scenario() -> None:
-        server = await Server().open()
-        connection = Connection(server.address, lambda: "c", lambda: None)
-        await connection.call("echo", b"1", 5.0)
-        assert connection._stream is not None
-        for end in (connection._stream, server.streams[0]):
-            assert end._transport is not None
-            found = end._transport.get_extra_info("socket")
-            assert found.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) > 0
-            assert found.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) > 0
-        await connection.close()
-        server.close()
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_the_kernel_watches_both_ends() -> None:
+    server = await Server().open()
+    connection = Connection(server.address, lambda: "c", lambda: None)
+    await connection.call("echo", b"1", 5.0)
+    assert connection._stream is not None
+    for end in (connection._stream, server.streams[0]):
+        assert end._transport is not None
+        found = end._transport.get_extra_info("socket")
+        assert found.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) > 0
+        assert found.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) > 0
+    await connection.close()
+    server.close()

@@ -14,6 +14,7 @@ from shardkv.wire.rpc.message_size import READ_ONLY_CALLS, sendable_reply
 from shardkv.wire.rpc.stream import CALL, MAX_PAYLOAD_BYTES, RECORD, Parser
 from shardkv.wire.security.secrets import Secrets
 from tests.gateway.grpc_world import FrontEnd, RpcFailure, leader, service_at
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.sim.world import in_world
 from tests.wire.batched_client import Client
@@ -63,14 +64,12 @@ def test_reads_whose_replies_would_overfill_the_queue_are_postponed(monkeypatch,
     run(scenario())
 
 
-def test_the_reply_to_a_batched_call_is_limited_too():
-    async def scenario():
-        client = Client(2)
-        await asyncio.sleep(0.1)
-        client.batched.pop()(TOO_LARGE)
-        assert CAUSE.encode() in client.transport.written and client.charged_bytes < 1000
-
-    run(scenario())
+@in_virtual_time
+async def test_the_reply_to_a_batched_call_is_limited_too():
+    client = Client(2)
+    await asyncio.sleep(0.1)
+    client.batched.pop()(TOO_LARGE)
+    assert CAUSE.encode() in client.transport.written and client.charged_bytes < 1000
 
 
 def inflate_replies(world, method):

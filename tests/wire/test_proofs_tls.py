@@ -11,6 +11,7 @@ from shardkv.wire.rpc.stream import HELLO
 from shardkv.wire.security.auth import Login, Member, NodeLogin, NodeName, Operator
 from shardkv.wire.security.secrets import Secrets
 from shardkv_ops.process.certificates import Authority
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.wire.certificates import certified
 from tests.wire.streams import SECRET, TOKEN, USERS, A, B, Server, Wire, dialled, node, run_scenario
@@ -95,51 +96,47 @@ def test_a_relay_with_the_key_of_another_process_changes_the_transcript(authorit
 # ---- Raft messages
 
 
-def test_a_raft_message_causes_no_dial_and_gets_its_reply_on_its_stream() -> None:
-    async def scenario() -> None:
-        recorder = await Wire().open()
-        server = await Server(A, Secrets()).open()
-        transport = TcpTransport("c", 1, server.address, {})
-        refused: list[str] = []
-        transport.on_rejected = lambda sender, why: refused.append(why)
-        forged = encode_batch("c", 1, recorder.address, [Envelope(9, 1, 3, ReadIndex(1))], 7, 7)
-        answers: list[bytes] = []
-        connection = Connection(server.address, lambda: "c", lambda: None, on_message=answers.append)
-        connection.send_message(RAFT_METHOD, forged)
-        await eventually(lambda: server.one_way_messages, seconds=30)
-        payload, stream = server.one_way_messages[0]
-        assert transport.unpack(payload, stream) == [Envelope(9, 1, 3, ReadIndex(1), 7, 7)]
-        transport.send([Envelope(1, 9, 3, ReadIndex(2))])
-        await eventually(lambda: answers, seconds=30)
-        assert not recorder.received_bytes, "no address from a Raft message is dialled"
-        transport.set_peers({9: recorder.address}, {})  # Only addresses from the log are dialled.
-        transport.send([Envelope(1, 9, 3, ReadIndex(3))])
-        await eventually(lambda: recorder.received_bytes, seconds=30)
-        assert len(answers) == 1
-        await connection.close()
-        await transport.close()
-        server.close()
-        recorder.close()
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_raft_message_causes_no_dial_and_gets_its_reply_on_its_stream() -> None:
+    recorder = await Wire().open()
+    server = await Server(A, Secrets()).open()
+    transport = TcpTransport("c", 1, server.address, {})
+    refused: list[str] = []
+    transport.on_rejected = lambda sender, why: refused.append(why)
+    forged = encode_batch("c", 1, recorder.address, [Envelope(9, 1, 3, ReadIndex(1))], 7, 7)
+    answers: list[bytes] = []
+    connection = Connection(server.address, lambda: "c", lambda: None, on_message=answers.append)
+    connection.send_message(RAFT_METHOD, forged)
+    await eventually(lambda: server.one_way_messages, seconds=30)
+    payload, stream = server.one_way_messages[0]
+    assert transport.unpack(payload, stream) == [Envelope(9, 1, 3, ReadIndex(1), 7, 7)]
+    transport.send([Envelope(1, 9, 3, ReadIndex(2))])
+    await eventually(lambda: answers, seconds=30)
+    assert not recorder.received_bytes, "no address from a Raft message is dialled"
+    transport.set_peers({9: recorder.address}, {})  # Only addresses from the log are dialled.
+    transport.send([Envelope(1, 9, 3, ReadIndex(3))])
+    await eventually(lambda: recorder.received_bytes, seconds=30)
+    assert len(answers) == 1
+    await connection.close()
+    await transport.close()
+    server.close()
+    recorder.close()
 
 
-def test_a_replica_sends_raft_messages_only_in_its_own_name() -> None:
-    async def scenario() -> None:
-        server = await Server(A).open()
-        transport = TcpTransport("c", 1, server.address, {})
-        refused: list[str] = []
-        transport.on_rejected = lambda sender, why: refused.append(why)
-        async with dialled(server.address, node(B)) as connection:
-            for sender in (2, 3):
-                connection.send_message(
-                    RAFT_METHOD, encode_batch("c", 1, "", [Envelope(sender, 1, 3, ReadIndex(1))], 7, 7)
-                )
-            await eventually(lambda: len(server.one_way_messages) == 2, seconds=30)
-            taken = [transport.unpack(payload, stream) for payload, stream in server.one_way_messages]
-            assert [len(envelopes) for envelopes in taken] == [1, 0]
-            assert "in the name of replica 3, but sent by replica 2 of group 1" in refused[0]
-        await transport.close()
-        server.close()
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_replica_sends_raft_messages_only_in_its_own_name() -> None:
+    server = await Server(A).open()
+    transport = TcpTransport("c", 1, server.address, {})
+    refused: list[str] = []
+    transport.on_rejected = lambda sender, why: refused.append(why)
+    async with dialled(server.address, node(B)) as connection:
+        for sender in (2, 3):
+            connection.send_message(
+                RAFT_METHOD, encode_batch("c", 1, "", [Envelope(sender, 1, 3, ReadIndex(1))], 7, 7)
+            )
+        await eventually(lambda: len(server.one_way_messages) == 2, seconds=30)
+        taken = [transport.unpack(payload, stream) for payload, stream in server.one_way_messages]
+        assert [len(envelopes) for envelopes in taken] == [1, 0]
+        assert "in the name of replica 3, but sent by replica 2 of group 1" in refused[0]
+    await transport.close()
+    server.close()

@@ -22,6 +22,7 @@ from shardkv.wire.security.secrets import Secrets, Verifier
 from shardkv_ops.process.options import ProcessOptions
 from shardkv_ops.process.secret_file import read_secrets
 from shardkv_ops.process.serving.run import _raft_message_sealing
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.sim.world import World, in_world
 from tests.wire.streams import SECRET, Server, node, run_scenario
@@ -50,43 +51,40 @@ def test_only_the_secret_opens_a_sealed_reply_and_tampering_is_detected() -> Non
     )
 
 
-def test_controllers_send_each_other_no_verifier_in_clear(tmp_path: Path) -> None:
+@run_with(run_scenario)
+async def test_controllers_send_each_other_no_verifier_in_clear(*, tmp_path: Path) -> None:
     """Their log has the verifiers, and streams without TLS send all other messages unencrypted."""
+    secrets, verifier = Secrets([SECRET]), Verifier.of("a token").encode()
+    server = await Server(Member("c", 0, 2), secrets).open()
 
-    async def scenario() -> None:
-        secrets, verifier = Secrets([SECRET]), Verifier.of("a token").encode()
-        server = await Server(Member("c", 0, 2), secrets).open()
+    def replica(number: int) -> TcpTransport:
+        options = ProcessOptions(number, ("127.0.0.1:1", server.address), tmp_path, "c")
+        who = node(options.member)
+        return TcpTransport(
+            "c",
+            0,
+            options.address,
+            {2: server.address},
+            None,
+            who,
+            0,
+            _raft_message_sealing(secrets, options),
+        )
 
-        def replica(number: int) -> TcpTransport:
-            options = ProcessOptions(number, ("127.0.0.1:1", server.address), tmp_path, "c")
-            who = node(options.member)
-            return TcpTransport(
-                "c",
-                0,
-                options.address,
-                {2: server.address},
-                None,
-                who,
-                0,
-                _raft_message_sealing(secrets, options),
-            )
-
-        user = pb.AdminRequest(set_user=pb.SetUser(name="root", verifier=verifier)).SerializeToString()
-        envelope = Envelope(1, 2, 1, AppendEntries(0, 0, (Entry(1, 1, EntryKind.COMMAND, user),), 0, 0))
-        first, second = replica(1), replica(2)
-        first.send([envelope])
-        await eventually(lambda: server.one_way_messages, seconds=30)
-        posted, stream = server.one_way_messages[0]
-        assert b"root" not in posted and verifier[:16] not in posted and verifier[-16:] not in posted
-        assert second.unpack(posted, stream) == [envelope]
-        refused: list[str] = []
-        second.on_rejected = lambda sender, why: refused.append(why)
-        assert second.unpack(posted[:-1], stream) == [] and "cannot be decrypted" in refused[0]
-        await first.close()
-        await second.close()
-        server.close()
-
-    run_scenario(scenario)
+    user = pb.AdminRequest(set_user=pb.SetUser(name="root", verifier=verifier)).SerializeToString()
+    envelope = Envelope(1, 2, 1, AppendEntries(0, 0, (Entry(1, 1, EntryKind.COMMAND, user),), 0, 0))
+    first, second = replica(1), replica(2)
+    first.send([envelope])
+    await eventually(lambda: server.one_way_messages, seconds=30)
+    posted, stream = server.one_way_messages[0]
+    assert b"root" not in posted and verifier[:16] not in posted and verifier[-16:] not in posted
+    assert second.unpack(posted, stream) == [envelope]
+    refused: list[str] = []
+    second.on_rejected = lambda sender, why: refused.append(why)
+    assert second.unpack(posted[:-1], stream) == [] and "cannot be decrypted" in refused[0]
+    await first.close()
+    await second.close()
+    server.close()
 
 
 @in_world(groups=())

@@ -26,6 +26,7 @@ from shardkv.wire.rpc.stream import (
 )
 from shardkv.wire.security.auth import AllowAll, AuthState, Caller, LoginKind
 from shardkv.wire.security.secrets import Secrets
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
@@ -62,81 +63,69 @@ class Greedy:
             await asyncio.sleep(0)
 
 
-def test_thousands_of_calls_in_one_read_do_not_starve_other_clients() -> None:
-    async def scenario() -> None:
-        client = Greedy()
-        client.send()
-        await client.turns(CALLS)
-        assert client.order == list(range(CALLS))
-        assert max(client.begun.values()) <= MAX_CALLS_PER_ITERATION
-
-    run(scenario())
+@in_virtual_time
+async def test_thousands_of_calls_in_one_read_do_not_starve_other_clients() -> None:
+    client = Greedy()
+    client.send()
+    await client.turns(CALLS)
+    assert client.order == list(range(CALLS))
+    assert max(client.begun.values()) <= MAX_CALLS_PER_ITERATION
 
 
-def test_pending_calls_are_bounded_and_the_others_start_when_they_end() -> None:
-    async def scenario() -> None:
-        client = Greedy(waits=True)
-        client.send()
-        await client.turns(CALLS)
-        assert len(client.order) == MAX_CONCURRENT_CALLS
-        client.answers_now.set()
-        await client.turns(CALLS)
-        assert client.order == list(range(CALLS))
-
-    run(scenario())
+@in_virtual_time
+async def test_pending_calls_are_bounded_and_the_others_start_when_they_end() -> None:
+    client = Greedy(waits=True)
+    client.send()
+    await client.turns(CALLS)
+    assert len(client.order) == MAX_CONCURRENT_CALLS
+    client.answers_now.set()
+    await client.turns(CALLS)
+    assert client.order == list(range(CALLS))
 
 
-def test_a_client_that_does_not_read_is_not_read_from() -> None:
-    async def scenario() -> None:
-        client = Greedy(ANSWER_BYTES)
-        client.stream.pause_writing()
-        client.send()
-        await client.turns(CALLS)
-        assert client.stream.queued_bytes < MAX_UNREAD_BYTES + 2 * MAX_CALLS_PER_ITERATION * ANSWER_BYTES
-        assert not client.transport.closed
-        client.stream.resume_writing()
-        await client.turns(CALLS)
-        assert client.order == list(range(CALLS))
-
-    run(scenario())
+@in_virtual_time
+async def test_a_client_that_does_not_read_is_not_read_from() -> None:
+    client = Greedy(ANSWER_BYTES)
+    client.stream.pause_writing()
+    client.send()
+    await client.turns(CALLS)
+    assert client.stream.queued_bytes < MAX_UNREAD_BYTES + 2 * MAX_CALLS_PER_ITERATION * ANSWER_BYTES
+    assert not client.transport.closed
+    client.stream.resume_writing()
+    await client.turns(CALLS)
+    assert client.order == list(range(CALLS))
 
 
-def test_many_pings_in_one_read_get_one_reply() -> None:
+@in_virtual_time
+async def test_many_pings_in_one_read_get_one_reply() -> None:
     """A process that was paused finds many. The other end may be gone, and the loop would log each failed
     write.
     """
-
-    async def scenario() -> None:
-        client = Greedy()
-        client.stream.data_received(anonymous_hello() + RECORD.pack(PING, 0, 0, 0) * 40)
-        assert client.transport.written.count(RECORD.pack(PONG, 0, 0, 0)) == 1
-
-    run(scenario())
+    client = Greedy()
+    client.stream.data_received(anonymous_hello() + RECORD.pack(PING, 0, 0, 0) * 40)
+    assert client.transport.written.count(RECORD.pack(PONG, 0, 0, 0)) == 1
 
 
-def test_a_client_that_waits_for_its_login_is_not_read_from():
+@in_virtual_time
+async def test_a_client_that_waits_for_its_login_is_not_read_from():
     """An unauthenticated client could otherwise fill the server's memory while the server refreshes its
     users.
     """
-
-    async def scenario():
-        refreshed = asyncio.Event()
-        greeter = Authenticator(A, Secrets([]), refresh=refreshed.wait)
-        stream = untracked_stream(greeter, None, None)
-        transport = Memory(stream)
-        hello = Hello(
-            bytes(NONCE_BYTES), LoginKind.USER, replica=RELOAD_USERS, name="app", channel_binding=b"127.0.0.1:1"
-        )
-        stream.data_received(pack_hello(PROTOCOL_VERSION, hello.encode()))
-        assert not transport.is_read
-        stream.resume_writing()
-        assert not transport.is_read
-        refreshed.set()
-        while not transport.written:
-            await asyncio.sleep(0)
-        assert transport.is_read
-
-    run(scenario())
+    refreshed = asyncio.Event()
+    greeter = Authenticator(A, Secrets([]), refresh=refreshed.wait)
+    stream = untracked_stream(greeter, None, None)
+    transport = Memory(stream)
+    hello = Hello(
+        bytes(NONCE_BYTES), LoginKind.USER, replica=RELOAD_USERS, name="app", channel_binding=b"127.0.0.1:1"
+    )
+    stream.data_received(pack_hello(PROTOCOL_VERSION, hello.encode()))
+    assert not transport.is_read
+    stream.resume_writing()
+    assert not transport.is_read
+    refreshed.set()
+    while not transport.written:
+        await asyncio.sleep(0)
+    assert transport.is_read
 
 
 def test_a_client_that_is_admitted_later_may_send_large_records_at_once() -> None:

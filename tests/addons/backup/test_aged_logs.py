@@ -107,25 +107,22 @@ async def test_a_new_replica_learns_of_the_archiver_before_its_log_is_old(world)
     ],
     ids=["no archiver", "an archiver", "a forgotten archiver", "no controller"],
 )
-def test_a_group_that_no_archiver_has_called_asks_the_controllers(archive, is_dropped):
-    @aging_world
-    async def scenario(world):
-        (controller,) = world.of(CONTROLLER)
-        clerk = world.clerk()
+@aging_world
+async def test_a_group_that_no_archiver_has_called_asks_the_controllers(world, *, archive, is_dropped):
+    (controller,) = world.of(CONTROLLER)
+    clerk = world.clerk()
+    await clerk.put("key", "value")
+    if archive == "unknown":
+        await world.crash(controller)
+    elif archive is not None:
+        status = controller.controller.host.status()
+        status.backups = {"archive": archive}
+        controller.controller.host.status = mock.Mock(return_value=status)
+    before = bases(world)
+    for _ in range(3 * AGING.kept_entries):
         await clerk.put("key", "value")
-        if archive == "unknown":
-            await world.crash(controller)
-        elif archive is not None:
-            status = controller.controller.host.status()
-            status.backups = {"archive": archive}
-            controller.controller.host.status = mock.Mock(return_value=status)
-        before = bases(world)
-        for _ in range(3 * AGING.kept_entries):
-            await clerk.put("key", "value")
-        await asyncio.sleep(3 * AGING.interval_seconds)
-        assert [now > then for now, then in zip(bases(world), before, strict=True)] == [is_dropped] * 3
-
-    scenario()
+    await asyncio.sleep(3 * AGING.interval_seconds)
+    assert [now > then for now, then in zip(bases(world), before, strict=True)] == [is_dropped] * 3
 
 
 @aging_world
@@ -144,18 +141,17 @@ async def test_a_silent_member_may_have_the_entries_but_a_former_one_does_not(wo
 
 
 @pytest.mark.parametrize("down_seconds", [MEMBER_WAIT_SECONDS - 2, MEMBER_WAIT_SECONDS + 10])
-def test_the_archiver_waits_as_long_as_a_restart_takes_for_the_only_replica_with_the_entries(down_seconds):
-    @aging_world
-    async def scenario(world):
-        keeper = world.of(1)[0]
-        keeper.raft.compactor.last_unneeded_index = mock.AsyncMock(return_value=0)
-        await write_and_age(world)
-        await world.crash(keeper)
-        archiving = asyncio.create_task(archive_once(world, InMemory()))
-        await asyncio.sleep(down_seconds)
-        await world.start(keeper)
-        (result,) = await archiving
-        assert result.entries
-        assert bool(result.gap_after) == (down_seconds > MEMBER_WAIT_SECONDS)
-
-    scenario()
+@aging_world
+async def test_the_archiver_waits_as_long_as_a_restart_takes_for_the_only_replica_with_the_entries(
+    world, *, down_seconds
+):
+    keeper = world.of(1)[0]
+    keeper.raft.compactor.last_unneeded_index = mock.AsyncMock(return_value=0)
+    await write_and_age(world)
+    await world.crash(keeper)
+    archiving = asyncio.create_task(archive_once(world, InMemory()))
+    await asyncio.sleep(down_seconds)
+    await world.start(keeper)
+    (result,) = await archiving
+    assert result.entries
+    assert bool(result.gap_after) == (down_seconds > MEMBER_WAIT_SECONDS)

@@ -48,6 +48,7 @@ from tests.addons.backup.archived_logs import (
 from tests.addons.backup.in_memory import InMemory
 from tests.addons.backup.object_servers import CREDENTIALS, object_server
 from tests.helpers.memory import tracing_memory
+from tests.helpers.runners import on_a_real_loop
 
 GROUP = ArchivedGroup(1, f"{1:016x}")
 
@@ -145,32 +146,28 @@ def test_a_series_without_a_watermark_is_listed(store) -> None:
     assert asyncio.run(spans_since(store, 6)) == [(5, 6), (9, 9)]
 
 
-def test_a_series_is_left_out_once_its_watermark_is_pruned_too(store) -> None:
-    async def scenario() -> None:
-        await put_names(store, [(1, 4)])
-        ends = (await read_all_ends(store, CLUSTER))[GROUP]
-        (segment,) = await segments_of(store, CLUSTER, GROUP)
-        await store.delete(segment.name)
-        assert await spans_since(store, 0) == []
-        await store.delete(watermark_name(CLUSTER, GROUP))
-        assert await list_group(store, CLUSTER, ends) == []
-        assert await read_all_ends(store, CLUSTER) == {}
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_series_is_left_out_once_its_watermark_is_pruned_too(store) -> None:
+    await put_names(store, [(1, 4)])
+    ends = (await read_all_ends(store, CLUSTER))[GROUP]
+    (segment,) = await segments_of(store, CLUSTER, GROUP)
+    await store.delete(segment.name)
+    assert await spans_since(store, 0) == []
+    await store.delete(watermark_name(CLUSTER, GROUP))
+    assert await list_group(store, CLUSTER, ends) == []
+    assert await read_all_ends(store, CLUSTER) == {}
 
 
 @pytest.mark.parametrize("store", ["directory", "objects"], indirect=True)
-def test_foreign_files_in_the_archive_are_reported_and_ignored(store) -> None:
-    async def scenario() -> None:
-        files = {f"archive/{CLUSTER}/.DS_Store", f"archive/{CLUSTER}/{GROUP}/old/5-6-ab"}
-        for name in [*files, f"archive/{CLUSTER}/copy/watermark"]:
-            await store.put(name, b"")
-        await put_names(store, [(1, 4)])
-        assert await list_series(store, CLUSTER) == {GROUP: [GROUP]}
-        assert await spans_since(store, 0) == [(1, 4)]
-        assert store.foreign == {*files, f"archive/{CLUSTER}/copy/"}
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_foreign_files_in_the_archive_are_reported_and_ignored(store) -> None:
+    files = {f"archive/{CLUSTER}/.DS_Store", f"archive/{CLUSTER}/{GROUP}/old/5-6-ab"}
+    for name in [*files, f"archive/{CLUSTER}/copy/watermark"]:
+        await store.put(name, b"")
+    await put_names(store, [(1, 4)])
+    assert await list_series(store, CLUSTER) == {GROUP: [GROUP]}
+    assert await spans_since(store, 0) == [(1, 4)]
+    assert store.foreign == {*files, f"archive/{CLUSTER}/copy/"}
 
 
 def test_a_listing_that_an_outage_interrupts_has_each_segment_once(monkeypatch) -> None:
@@ -196,18 +193,16 @@ def test_the_key_of_a_store_without_backups_is_found_in_its_archive() -> None:
 
 
 @pytest.mark.parametrize("missing", [[], [1], [2, 5]])
-def test_a_restarted_archiver_knows_the_end_of_the_last_gap(missing) -> None:
-    async def scenario() -> None:
-        store, cluster = InMemory(), Cluster(single_group_log())
-        puts(cluster.log, "a", 4)
-        names = await cluster.log.archive(store, size=1)
-        for index in missing:
-            await store.delete(names[index - 1])
-        archiver = Archiver(cluster, cluster, store)
-        await archiver.start()
-        assert archiver.breaks == ({GROUP: Break(missing[-1])} if missing else {})
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_restarted_archiver_knows_the_end_of_the_last_gap(missing) -> None:
+    store, cluster = InMemory(), Cluster(single_group_log())
+    puts(cluster.log, "a", 4)
+    names = await cluster.log.archive(store, size=1)
+    for index in missing:
+        await store.delete(names[index - 1])
+    archiver = Archiver(cluster, cluster, store)
+    await archiver.start()
+    assert archiver.breaks == ({GROUP: Break(missing[-1])} if missing else {})
 
 
 def test_a_segment_with_other_entries_than_its_name_states_is_corrupt() -> None:
@@ -219,19 +214,17 @@ def test_a_segment_with_other_entries_than_its_name_states_is_corrupt() -> None:
         asyncio.run(renamed.read(store))
 
 
-def test_a_new_series_applies_only_from_its_first_entry_after_the_recovery() -> None:
-    async def scenario() -> None:
-        store, log = InMemory(), single_group_log()
-        await log.archive(store)
-        log.name = replace(GROUP, series=1)
-        await log.archive(store)
-        assert (await logs_at(store, CLUSTER, START + HOUR))[GROUP].recovered_ms == 0
-        recovered_ms = log.put("new", term=2)
-        await log.archive(store)
-        assert not (await logs_at(store, CLUSTER, recovered_ms - 1))[GROUP].has_forked
-        assert (await logs_at(store, CLUSTER, recovered_ms))[GROUP].has_forked
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_new_series_applies_only_from_its_first_entry_after_the_recovery() -> None:
+    store, log = InMemory(), single_group_log()
+    await log.archive(store)
+    log.name = replace(GROUP, series=1)
+    await log.archive(store)
+    assert (await logs_at(store, CLUSTER, START + HOUR))[GROUP].recovered_ms == 0
+    recovered_ms = log.put("new", term=2)
+    await log.archive(store)
+    assert not (await logs_at(store, CLUSTER, recovered_ms - 1))[GROUP].has_forked
+    assert (await logs_at(store, CLUSTER, recovered_ms))[GROUP].has_forked
 
 
 def test_a_series_gets_no_entries_of_a_group_that_takes_its_number_during_a_round() -> None:

@@ -17,6 +17,7 @@ from shardkv_addons.backup.stores import store as stores
 from shardkv_addons.backup.stores.encryption import BackupKey, EncryptedStore
 from shardkv_addons.backup.stores.store import chunk_name, compress
 from tests.addons.backup.in_memory import InMemory
+from tests.helpers.runners import on_a_real_loop
 
 
 def text(seed):
@@ -132,22 +133,20 @@ def test_truncated_chunks_are_written_again(store, make_first, chunks, kept_byte
     assert asyncio.run(store.get_chunk(store.digest(CONTENTS[0]))) == CONTENTS[0]
 
 
-def test_a_chunk_may_be_recompressed_during_a_backup_but_not_truncated_or_deleted(store):
-    async def run():
-        writer = ChunkWriter(store)
-        digest, _ = await writer.write(CONTENTS[0])
-        name, objects = chunk_name(digest), store.plain.objects
-        await write_with_another_compressor(store, CONTENTS[0])
-        assert await writer.finish([digest]) == len(objects[name])
-        assert store.plain.synced == {name}
-        objects[name] = objects[name][:50]
-        with pytest.raises(BackupError, match="deleted or changed meanwhile"):
-            await writer.finish([digest])
-        del objects[name]
-        with pytest.raises(BackupError, match="deleted or changed meanwhile"):
-            await writer.finish([digest])
-
-    asyncio.run(run())
+@on_a_real_loop
+async def test_a_chunk_may_be_recompressed_during_a_backup_but_not_truncated_or_deleted(store):
+    writer = ChunkWriter(store)
+    digest, _ = await writer.write(CONTENTS[0])
+    name, objects = chunk_name(digest), store.plain.objects
+    await write_with_another_compressor(store, CONTENTS[0])
+    assert await writer.finish([digest]) == len(objects[name])
+    assert store.plain.synced == {name}
+    objects[name] = objects[name][:50]
+    with pytest.raises(BackupError, match="deleted or changed meanwhile"):
+        await writer.finish([digest])
+    del objects[name]
+    with pytest.raises(BackupError, match="deleted or changed meanwhile"):
+        await writer.finish([digest])
 
 
 # ---- The two formats

@@ -2,7 +2,6 @@
 stores.
 """
 
-import asyncio
 import random
 import zlib
 from datetime import datetime
@@ -28,6 +27,7 @@ from shardkv_addons.backup.retention import catalog
 from shardkv_addons.backup.stores.open import open_store
 from shardkv_addons.backup.stores.store import chunk_name, compress
 from tests.helpers.cases import examples
+from tests.helpers.runners import on_a_real_loop
 
 Pairs = list[tuple[bytes, bytes]]
 
@@ -102,30 +102,26 @@ def test_a_printed_timestamp_can_be_parsed() -> None:
     assert round(datetime.fromisoformat(text).timestamp() * 1000) == 1_700_000_000_123
 
 
-def test_a_corrupt_manifest_hides_no_other_backup(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        store = open_store(tmp_path.as_uri())
-        part = GroupBackup(7, 2, "0f" * 8, [], 0, 10, [], 9)
-        for n in (1, 2, 3):
-            await store.put(
-                manifest_name(f"b-{n}"), Manifest(f"b-{n}", "c", 3, 1000 * n, 2, {1: part}).encode()
-            )
-        await store.put(manifest_name("b-3"), b"damaged")
-        found, damaged = await catalog.scan(store)
-        assert [manifest.id for manifest in found] == ["b-1", "b-2"] and len(damaged) == 1
-        assert (await catalog.find(store, "b-2")).id == "b-2"
-        with pytest.raises(Damaged, match=r"b-3\.json is corrupt.*Choose another backup"):
-            await catalog.find(store, "")  # The newest backup may be the corrupt one.
-        only = chunk_name("b3" * 32)
-        await store.put(only, b"perhaps")
-        assert await catalog.delete(store, "b-1") is None, (
-            "no chunk is deleted, because those of the corrupt manifest are unknown"
-        )
-        assert [item.name async for item in store.list("chunks/")] == [only]
-        assert await catalog.delete(store, "b-3") == (1, 0)
-        assert [manifest.id for manifest in await catalog.list_backups(store)] == ["b-2"]
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_corrupt_manifest_hides_no_other_backup(tmp_path: Path) -> None:
+    store = open_store(tmp_path.as_uri())
+    part = GroupBackup(7, 2, "0f" * 8, [], 0, 10, [], 9)
+    for n in (1, 2, 3):
+        await store.put(manifest_name(f"b-{n}"), Manifest(f"b-{n}", "c", 3, 1000 * n, 2, {1: part}).encode())
+    await store.put(manifest_name("b-3"), b"damaged")
+    found, damaged = await catalog.scan(store)
+    assert [manifest.id for manifest in found] == ["b-1", "b-2"] and len(damaged) == 1
+    assert (await catalog.find(store, "b-2")).id == "b-2"
+    with pytest.raises(Damaged, match=r"b-3\.json is corrupt.*Choose another backup"):
+        await catalog.find(store, "")  # The newest backup may be the corrupt one.
+    only = chunk_name("b3" * 32)
+    await store.put(only, b"perhaps")
+    assert await catalog.delete(store, "b-1") is None, (
+        "no chunk is deleted, because those of the corrupt manifest are unknown"
+    )
+    assert [item.name async for item in store.list("chunks/")] == [only]
+    assert await catalog.delete(store, "b-3") == (1, 0)
+    assert [manifest.id for manifest in await catalog.list_backups(store)] == ["b-2"]
 
 
 @pytest.mark.costly

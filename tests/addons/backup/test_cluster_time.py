@@ -53,57 +53,48 @@ async def archived_transfers(world, store, count: int) -> list[int]:
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_each_time_is_restored_exactly_although_a_leaders_clock_is_wrong(fault, tmp_path):
-    @in_world(replicas=1, shards=2)
-    async def scenario(world):
-        await set_clocks_right(world)
-        store = InMemory()
-        async with wrong_clock(world.of(1)[0], fault):
-            times_ms = await archived_transfers(world, store, 5)
-        for count, at_ms in enumerate(times_ms, 1):
-            assert set((await restored(store, tmp_path, at_ms)).values()) == {f"{-count}", f"{count}"}
-
-    scenario()
+@in_world(replicas=1, shards=2)
+async def test_each_time_is_restored_exactly_although_a_leaders_clock_is_wrong(world, *, fault, tmp_path):
+    await set_clocks_right(world)
+    store = InMemory()
+    async with wrong_clock(world.of(1)[0], fault):
+        times_ms = await archived_transfers(world, store, 5)
+    for count, at_ms in enumerate(times_ms, 1):
+        assert set((await restored(store, tmp_path, at_ms)).values()) == {f"{-count}", f"{count}"}
 
 
-def test_no_transaction_is_divided_although_the_groups_differ_by_more_than_the_window(tmp_path):
-    @in_world(replicas=1, controllers=1, shards=2)
-    async def scenario(world):
-        await set_clocks_right(world)
-        store = InMemory()
-        set_apart(world, 1, 10_000)
-        first_ms, *_ = await archived_transfers(world, store, 12)
-        totals = []
-        for at_ms in range(first_ms + 10_000, first_ms + 28_000, 2500):
-            totals.append(sorted(map(int, (await restored(store, tmp_path, at_ms)).values())))
-        assert not any(map(sum, totals)) and totals[-1] == [-12, 12], totals
-
-    scenario()
+@in_world(replicas=1, controllers=1, shards=2)
+async def test_no_transaction_is_divided_although_the_groups_differ_by_more_than_the_window(world, *, tmp_path):
+    await set_clocks_right(world)
+    store = InMemory()
+    set_apart(world, 1, 10_000)
+    first_ms, *_ = await archived_transfers(world, store, 12)
+    totals = []
+    for at_ms in range(first_ms + 10_000, first_ms + 28_000, 2500):
+        totals.append(sorted(map(int, (await restored(store, tmp_path, at_ms)).values())))
+    assert not any(map(sum, totals)) and totals[-1] == [-12, 12], totals
 
 
 @pytest.mark.parametrize("error_ms", [24 * HOUR_MS, -24 * HOUR_MS])
 @pytest.mark.parametrize("is_at_server", [False, True])
-def test_the_floor_of_restored_versions_follows_no_single_clock(error_ms, is_at_server):
-    @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
-    async def scenario(old):
-        store = InMemory()
-        await old.clerk().put("key", "value")
-        await Backup(old.controller, old._dialer, store, Random(1)).create()
-        new = World(1, Settings(replicas=1, shards=1))
-        await new.start_all()
-        process = new._add(1, 1, {1: "g1-1:1"})
-        process.skew_ms = error_ms if is_at_server else 0
-        await new.start(process)
-        await new.join(1)
-        await new.wait_for_levels()
-        with (
-            wrong_callers_clock(0 if is_at_server else error_ms),
-            mock.patch("shardkv_addons.backup.cli.restore.open_given_store", return_value=store),
-        ):
-            done = await Console(new).type("restore", "URL")
-        assert done.exit_code == 0, done.output
-        version = (await new.clerk().get_entry("key")).version
-        assert token_ceiling(true_ms() - 60_000) < version < token_ceiling(true_ms() + 60_000)
-        await new.close()
-
-    scenario()
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_the_floor_of_restored_versions_follows_no_single_clock(old, *, error_ms, is_at_server):
+    store = InMemory()
+    await old.clerk().put("key", "value")
+    await Backup(old.controller, old._dialer, store, Random(1)).create()
+    new = World(1, Settings(replicas=1, shards=1))
+    await new.start_all()
+    process = new._add(1, 1, {1: "g1-1:1"})
+    process.skew_ms = error_ms if is_at_server else 0
+    await new.start(process)
+    await new.join(1)
+    await new.wait_for_levels()
+    with (
+        wrong_callers_clock(0 if is_at_server else error_ms),
+        mock.patch("shardkv_addons.backup.cli.restore.open_given_store", return_value=store),
+    ):
+        done = await Console(new).type("restore", "URL")
+    assert done.exit_code == 0, done.output
+    version = (await new.clerk().get_entry("key")).version
+    assert token_ceiling(true_ms() - 60_000) < version < token_ceiling(true_ms() + 60_000)
+    await new.close()

@@ -337,33 +337,28 @@ async def test_a_backup_lists_the_replicas_whose_digests_match_its_chunks(world:
 
 
 @pytest.mark.parametrize("fault", ["none", "another is down", "another differs"])
-def test_the_source_computes_digests_only_if_the_others_do_not_all_confirm(fault: str) -> None:
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        await filled(world)
-        other, source, leader = sorted(world.of(1), key=lambda process: process.raft.is_leader)
-        if fault == "another is down":
-            world.kill(other, power=False)
-        elif fault == "another differs":
-            end_scans_early(other)
-        polled = set()
+@in_world(groups=(1,), controllers=1)
+async def test_the_source_computes_digests_only_if_the_others_do_not_all_confirm(
+    world: World, *, fault: str
+) -> None:
+    await filled(world)
+    other, source, leader = sorted(world.of(1), key=lambda process: process.raft.is_leader)
+    if fault == "another is down":
+        world.kill(other, power=False)
+    elif fault == "another differs":
+        end_scans_early(other)
+    polled = set()
 
-        async def watch(address: str, method: str, payload: bytes) -> None:
-            if (
-                method == "kv.check"
-                and (request := pb.CheckRequest.FromString(payload)).id
-                and not request.close
-            ):
-                polled.add(address)
+    async def watch(address: str, method: str, payload: bytes) -> None:
+        if method == "kv.check" and (request := pb.CheckRequest.FromString(payload)).id and not request.close:
+            polled.add(address)
 
-        rng = mock.Mock(sample=lambda *_: [leader.address, source.address, other.address])
-        with mock.patch("shardkv_addons.backup.source.sort_by_rtt", lambda _, addresses: list(addresses)):
-            manifest = await Backup(world.controller, Scripted(watch, world._dialer), InMemory(), rng).create()
-        assert (source.address in polled) == (fault != "none")
-        confirming = {leader.address, source.address} | ({other.address} if fault == "none" else set())
-        assert set(manifest.groups[1].replicas) == confirming
-
-    scenario()
+    rng = mock.Mock(sample=lambda *_: [leader.address, source.address, other.address])
+    with mock.patch("shardkv_addons.backup.source.sort_by_rtt", lambda _, addresses: list(addresses)):
+        manifest = await Backup(world.controller, Scripted(watch, world._dialer), InMemory(), rng).create()
+    assert (source.address in polled) == (fault != "none")
+    confirming = {leader.address, source.address} | ({other.address} if fault == "none" else set())
+    assert set(manifest.groups[1].replicas) == confirming
 
 
 @in_world(groups=(1,), controllers=1)

@@ -21,6 +21,7 @@ from shardkv_addons.backup.stores.store import DirectoryStore, Store, chunk_name
 from tests.addons.backup.archived_logs import list_segments
 from tests.helpers.cases import cases
 from tests.helpers.power import Killed, Power
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.world import World, in_world
 
 
@@ -137,22 +138,22 @@ def test_an_object_that_a_killed_run_has_left_is_durable_after_a_sync(
 
 
 @pytest.mark.costly
-def test_chunks_that_an_earlier_loss_of_power_emptied_are_written_again(tmp_path: Path) -> None:
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        await fill(world)
-        store = folder(tmp_path)
-        await backup(world, store)
-        for path in (tmp_path / "chunks").glob("*/*"):
-            path.write_bytes(b"")
-        second = await backup(world, store, 2)
-        await catalog.verify(store, second)
-
-    scenario()
+@in_world(groups=(1,), controllers=1)
+async def test_chunks_that_an_earlier_loss_of_power_emptied_are_written_again(
+    world: World, *, tmp_path: Path
+) -> None:
+    await fill(world)
+    store = folder(tmp_path)
+    await backup(world, store)
+    for path in (tmp_path / "chunks").glob("*/*"):
+        path.write_bytes(b"")
+    second = await backup(world, store, 2)
+    await catalog.verify(store, second)
 
 
 @pytest.mark.costly
-def test_files_of_other_programs_are_no_part_of_a_backup(tmp_path: Path) -> None:
+@in_world(groups=(1,), controllers=1)
+async def test_files_of_other_programs_are_no_part_of_a_backup(world: World, *, tmp_path: Path) -> None:
     """File managers leave them in every folder that is opened, and copies get other names."""
     foreign_files = [
         "backups/.DS_Store",
@@ -164,103 +165,86 @@ def test_files_of_other_programs_are_no_part_of_a_backup(tmp_path: Path) -> None
         "notes.txt",
     ]
 
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        await fill(world)
-        store = folder(tmp_path)
-        first, second = await backup(world, store), await backup(world, store, 2)
-        copies = [path.with_stem(f"{path.stem} (1)") for path in (tmp_path / "backups").glob("*.json")]
-        for path in [*(tmp_path / name for name in foreign_files), *copies]:
-            path.parent.mkdir(exist_ok=True)
-            path.write_bytes(b"of another program")
-            os.utime(path, (0, 0))  # An old flag of a backup would be removed.
+    await fill(world)
+    store = folder(tmp_path)
+    first, second = await backup(world, store), await backup(world, store, 2)
+    copies = [path.with_stem(f"{path.stem} (1)") for path in (tmp_path / "backups").glob("*.json")]
+    for path in [*(tmp_path / name for name in foreign_files), *copies]:
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(b"of another program")
+        os.utime(path, (0, 0))  # An old flag of a backup would be removed.
 
-        assert [manifest.id for manifest in await catalog.list_backups(store)] == [first.id, second.id]
-        assert (await catalog.find(store, "")).id == second.id
-        assert await catalog.delete(store, first.id) is not None
-        await catalog.verify(store, second)
-        assert {"backups/.DS_Store", "chunks/Thumbs.db", "pending/desktop.ini"} <= store.foreign
-        await CorruptBackups(store).sync()
-        assert all((tmp_path / name).exists() for name in (*foreign_files, *copies))
-
-    scenario()
+    assert [manifest.id for manifest in await catalog.list_backups(store)] == [first.id, second.id]
+    assert (await catalog.find(store, "")).id == second.id
+    assert await catalog.delete(store, first.id) is not None
+    await catalog.verify(store, second)
+    assert {"backups/.DS_Store", "chunks/Thumbs.db", "pending/desktop.ini"} <= store.foreign
+    await CorruptBackups(store).sync()
+    assert all((tmp_path / name).exists() for name in (*foreign_files, *copies))
 
 
 @pytest.mark.costly
-def test_a_directory_that_cannot_be_read_is_not_an_empty_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@in_world(groups=(1,), controllers=1)
+async def test_a_directory_that_cannot_be_read_is_not_an_empty_one(
+    world: World, *, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a deletion would find no backup, and collect all chunks as garbage."""
+    await fill(world)
+    store = folder(tmp_path)
+    first, second = await backup(world, store), await backup(world, store, 2)
+    names, scan = catalog.manifest_names, os.scandir
 
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        await fill(world)
-        store = folder(tmp_path)
-        first, second = await backup(world, store), await backup(world, store, 2)
-        names, scan = catalog.manifest_names, os.scandir
+    def failing(path: Any) -> Any:
+        if str(path).endswith("backups"):
+            raise OSError(errno.EIO, "Input/output error")
+        return scan(path)
 
-        def failing(path: Any) -> Any:
-            if str(path).endswith("backups"):
-                raise OSError(errno.EIO, "Input/output error")
-            return scan(path)
+    async def found(store: Store) -> list[str]:  # The disk fails after the backup itself was deleted.
+        listed = await names(store)
+        monkeypatch.setattr(os, "scandir", failing)
+        return listed
 
-        async def found(store: Store) -> list[str]:  # The disk fails after the backup itself was deleted.
-            listed = await names(store)
-            monkeypatch.setattr(os, "scandir", failing)
-            return listed
-
-        monkeypatch.setattr(catalog, "manifest_names", found)
-        with pytest.raises(BackupError, match="not listed: Input/output error"):
-            await catalog.delete(store, first.id)
-        monkeypatch.undo()
-        monkeypatch.setattr(asyncio, "to_thread", inline)
-        await catalog.verify(store, second)
-
-    scenario()
+    monkeypatch.setattr(catalog, "manifest_names", found)
+    with pytest.raises(BackupError, match="not listed: Input/output error"):
+        await catalog.delete(store, first.id)
+    monkeypatch.undo()
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+    await catalog.verify(store, second)
 
 
 @pytest.mark.costly
-def test_a_backup_without_its_users_is_not_complete(tmp_path: Path) -> None:
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        store = folder(tmp_path)
-        made = await backup(world, store)
+@in_world(groups=(1,), controllers=1)
+async def test_a_backup_without_its_users_is_not_complete(world: World, *, tmp_path: Path) -> None:
+    store = folder(tmp_path)
+    made = await backup(world, store)
+    await catalog.verify(store, made)
+    (tmp_path / chunk_name(made.controllers)).write_bytes(b"damaged")
+    with pytest.raises(BackupError, match="corrupt"):
         await catalog.verify(store, made)
-        (tmp_path / chunk_name(made.controllers)).write_bytes(b"damaged")
-        with pytest.raises(BackupError, match="corrupt"):
-            await catalog.verify(store, made)
-
-    scenario()
 
 
-def test_no_work_is_lost_if_the_export_of_the_users_fails(tmp_path: Path) -> None:
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        await fill(world)
+@in_world(groups=(1,), controllers=1)
+async def test_no_work_is_lost_if_the_export_of_the_users_fails(world: World, *, tmp_path: Path) -> None:
+    await fill(world)
 
-        async def silent(*_: object) -> bytes:
-            raise ControllerUnavailable("no controller answers")
+    async def silent(*_: object) -> bytes:
+        raise ControllerUnavailable("no controller answers")
 
-        world.controller.export_state = silent  # type: ignore[method-assign]
-        with pytest.raises(ControllerUnavailable):
-            await backup(world, folder(tmp_path))
-        assert not [item async for item in folder(tmp_path).list("chunks/")], (
-            "the backup read the data before it exported the users"
-        )
-
-    scenario()
+    world.controller.export_state = silent  # type: ignore[method-assign]
+    with pytest.raises(ControllerUnavailable):
+        await backup(world, folder(tmp_path))
+    assert not [item async for item in folder(tmp_path).list("chunks/")], (
+        "the backup read the data before it exported the users"
+    )
 
 
 @pytest.mark.parametrize("cluster", ["shardkv", "prod.eu", "Große Daten", "-"])
-def test_the_archive_of_any_cluster_is_found_again(cluster: str, tmp_path: Path) -> None:
+@on_a_real_loop
+async def test_the_archive_of_any_cluster_is_found_again(cluster: str, tmp_path: Path) -> None:
     """Nothing limits the characters in the id of a cluster."""
-
-    async def scenario() -> None:
-        store = folder(tmp_path)
-        group = ArchivedGroup(1, f"{7:016x}", 2)
-        segment = Segment(cluster, group, 1, 9, "ab12")
-        await store.put(segment.name, b"")
-        await store.put(watermark_name(cluster, group), b"")
-        assert await list_segments(store, cluster) == {group: [segment]}
-
-    asyncio.run(scenario())
+    store = folder(tmp_path)
+    group = ArchivedGroup(1, f"{7:016x}", 2)
+    segment = Segment(cluster, group, 1, 9, "ab12")
+    await store.put(segment.name, b"")
+    await store.put(watermark_name(cluster, group), b"")
+    assert await list_segments(store, cluster) == {group: [segment]}

@@ -27,21 +27,18 @@ async def token_after_a_recovery(world: World, gid: int) -> tuple[bytes, int]:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("is_map_lost", cases([False, True], fast=1))
-def test_the_shards_of_a_lost_group_continue_above_its_tokens(is_map_lost: bool) -> None:
-    @in_world(groups=(1, 2))
-    async def scenario(world: World) -> None:
-        key, before = await token_after_a_recovery(world, 2)
-        world.wipe_group(2)
-        if is_map_lost:
-            await world.lose_group(0)
-        await asyncio.sleep(15)
-        command = ("rebuild-map",) if is_map_lost else ("leave", "2")
-        done = await Console(world).type("admin", *command, "--data-is-lost", "--yes")
-        assert done.exit_code == 0, done.output
-        await world.settle()
-        assert await next_token(world, key) > before
-
-    scenario()
+@in_world(groups=(1, 2))
+async def test_the_shards_of_a_lost_group_continue_above_its_tokens(world: World, *, is_map_lost: bool) -> None:
+    key, before = await token_after_a_recovery(world, 2)
+    world.wipe_group(2)
+    if is_map_lost:
+        await world.lose_group(0)
+    await asyncio.sleep(15)
+    command = ("rebuild-map",) if is_map_lost else ("leave", "2")
+    done = await Console(world).type("admin", *command, "--data-is-lost", "--yes")
+    assert done.exit_code == 0, done.output
+    await world.settle()
+    assert await next_token(world, key) > before
 
 
 @pytest.mark.costly

@@ -33,6 +33,7 @@ from tests.addons.backup.archived_logs import (
 from tests.addons.backup.in_memory import InMemory
 from tests.check.sources import ROOT
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
+from tests.helpers.runners import on_a_real_loop
 
 
 class Site:
@@ -71,156 +72,136 @@ class Site:
 
 @pytest.mark.parametrize("writes", [0, 3])
 @pytest.mark.parametrize("later_writes", [0, 2])
-def test_the_window_ends_at_the_last_watermark_before_a_gap(tmp_path, writes, later_writes):
-    async def scenario():
-        site = Site()
-        manifest = await site.back_up()
-        for number in range(writes):
-            site.log.put(f"wanted{number}")
-        end_ms = await site.archive_quiet_hour()
-        await site.cause_gap(later_writes)
-        await site.archive_quiet_hour()
-        assert await site.end_ms(manifest) == end_ms
-        assert len(await restored(site.store, tmp_path, end_ms)) == writes
-        with pytest.raises(BackupError, match="has a gap" if later_writes else "ends at"):
-            await restored(site.store, tmp_path, end_ms + 1)
-        assert await RecoveryWindows(site.store).final_gaps(manifest) == [(end_ms, MAX_TIME_MS, 1)]
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_the_window_ends_at_the_last_watermark_before_a_gap(tmp_path, writes, later_writes):
+    site = Site()
+    manifest = await site.back_up()
+    for number in range(writes):
+        site.log.put(f"wanted{number}")
+    end_ms = await site.archive_quiet_hour()
+    await site.cause_gap(later_writes)
+    await site.archive_quiet_hour()
+    assert await site.end_ms(manifest) == end_ms
+    assert len(await restored(site.store, tmp_path, end_ms)) == writes
+    with pytest.raises(BackupError, match="has a gap" if later_writes else "ends at"):
+        await restored(site.store, tmp_path, end_ms + 1)
+    assert await RecoveryWindows(site.store).final_gaps(manifest) == [(end_ms, MAX_TIME_MS, 1)]
 
 
-def test_each_backup_reaches_its_own_gap_until_it_is_deleted():
-    async def scenario():
-        site, ends = Site(), []
-        for _ in range(3):
-            ends.append((await site.back_up(), await site.archive_quiet_hour()))
-            await site.cause_gap()
-        await site.back_up()
-        assert all(map(is_backup_object, site.store.objects))
-        assert await list_series(site.store, CLUSTER) == {site.log.name: [site.log.name]}
-        while ends:
-            assert len(site.copies()) == len(ends)
-            assert [await site.end_ms(manifest) for manifest, _ in ends] == [end_ms for _, end_ms in ends]
-            await catalog.delete(site.store, ends.pop(0)[0].id)
-        assert not site.copies()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_each_backup_reaches_its_own_gap_until_it_is_deleted():
+    site, ends = Site(), []
+    for _ in range(3):
+        ends.append((await site.back_up(), await site.archive_quiet_hour()))
+        await site.cause_gap()
+    await site.back_up()
+    assert all(map(is_backup_object, site.store.objects))
+    assert await list_series(site.store, CLUSTER) == {site.log.name: [site.log.name]}
+    while ends:
+        assert len(site.copies()) == len(ends)
+        assert [await site.end_ms(manifest) for manifest, _ in ends] == [end_ms for _, end_ms in ends]
+        await catalog.delete(site.store, ends.pop(0)[0].id)
+    assert not site.copies()
 
 
 @pytest.mark.parametrize("content", [None, b"{"])
-def test_without_an_intact_copy_the_window_ends_before_the_last_entry(tmp_path, content):
-    async def scenario():
-        site = Site()
-        manifest = await site.back_up()
-        last_ms = puts(site.log, "wanted", 3)
-        await site.archive_quiet_hour()
-        await site.cause_gap()
-        (copy,) = site.copies()
-        await (site.store.put(copy, content) if content else site.store.delete(copy))
-        assert await site.end_ms(manifest) == last_ms - 1
-        assert len(await restored(site.store, tmp_path, last_ms - 1)) == 2
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_without_an_intact_copy_the_window_ends_before_the_last_entry(tmp_path, content):
+    site = Site()
+    manifest = await site.back_up()
+    last_ms = puts(site.log, "wanted", 3)
+    await site.archive_quiet_hour()
+    await site.cause_gap()
+    (copy,) = site.copies()
+    await (site.store.put(copy, content) if content else site.store.delete(copy))
+    assert await site.end_ms(manifest) == last_ms - 1
+    assert len(await restored(site.store, tmp_path, last_ms - 1)) == 2
 
 
-def test_entries_that_are_newer_than_the_last_watermark_still_extend_the_window(tmp_path):
-    async def scenario():
-        site = Site()
-        manifest = await site.back_up()
-        await site.archive_quiet_hour()
-        watermarks = {name: data for name, data in site.store.objects.items() if name.endswith("/watermark")}
-        last_ms = puts(site.log, "wanted", 3)
-        await site.cluster.archive(site.store)
-        site.store.objects |= watermarks  # The archiver was killed before it wrote the watermark.
-        await site.cause_gap()
-        assert site.copies() and await site.end_ms(manifest) == last_ms - 1
-        assert len(await restored(site.store, tmp_path, last_ms - 1)) == 2
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_entries_that_are_newer_than_the_last_watermark_still_extend_the_window(tmp_path):
+    site = Site()
+    manifest = await site.back_up()
+    await site.archive_quiet_hour()
+    watermarks = {name: data for name, data in site.store.objects.items() if name.endswith("/watermark")}
+    last_ms = puts(site.log, "wanted", 3)
+    await site.cluster.archive(site.store)
+    site.store.objects |= watermarks  # The archiver was killed before it wrote the watermark.
+    await site.cause_gap()
+    assert site.copies() and await site.end_ms(manifest) == last_ms - 1
+    assert len(await restored(site.store, tmp_path, last_ms - 1)) == 2
 
 
-def test_a_second_archiver_does_not_save_a_watermark_from_behind_the_gap():
-    async def scenario():
-        site = Site()
-        manifest = await site.back_up()
-        end_ms, last = await site.archive_quiet_hour(), len(site.log.entries)
-        await site.cause_gap()
-        await save_gap_watermark(site.store, CLUSTER, site.log.name, last, site.cluster.base)
-        assert await site.end_ms(manifest) == end_ms
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_second_archiver_does_not_save_a_watermark_from_behind_the_gap():
+    site = Site()
+    manifest = await site.back_up()
+    end_ms, last = await site.archive_quiet_hour(), len(site.log.entries)
+    await site.cause_gap()
+    await save_gap_watermark(site.store, CLUSTER, site.log.name, last, site.cluster.base)
+    assert await site.end_ms(manifest) == end_ms
 
 
-def test_an_archiver_that_lags_saves_the_watermark_of_one_that_has_got_further():
-    async def scenario():
-        site = Site()
-        manifest = await site.back_up()
-        lagging = Archiver(site.cluster, site.cluster, site.store, lambda: site.log.now_ms)
-        await lagging.start()
-        await lagging.run_round()
-        site.log.put("wanted")
-        end_ms = await site.archive_quiet_hour()
-        puts(site.log, "bulk", 5)
-        site.cluster.base = len(site.log.entries) - 1
-        await lagging.run_round()
-        assert await site.end_ms(manifest) == end_ms
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_an_archiver_that_lags_saves_the_watermark_of_one_that_has_got_further():
+    site = Site()
+    manifest = await site.back_up()
+    lagging = Archiver(site.cluster, site.cluster, site.store, lambda: site.log.now_ms)
+    await lagging.start()
+    await lagging.run_round()
+    site.log.put("wanted")
+    end_ms = await site.archive_quiet_hour()
+    puts(site.log, "bulk", 5)
+    site.cluster.base = len(site.log.entries) - 1
+    await lagging.run_round()
+    assert await site.end_ms(manifest) == end_ms
 
 
-def test_the_backup_of_another_cluster_with_the_same_name_has_no_gap():
-    async def scenario():
-        site = Site()
-        await site.archive_quiet_hour()
-        other = await made(site.store, Log(2))  # Releases up to 0.17 write a backup to any location.
-        await site.cause_gap()
-        assert await RecoveryWindows(site.store).final_gaps(other) == []
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_the_backup_of_another_cluster_with_the_same_name_has_no_gap():
+    site = Site()
+    await site.archive_quiet_hour()
+    other = await made(site.store, Log(2))  # Releases up to 0.17 write a backup to any location.
+    await site.cause_gap()
+    assert await RecoveryWindows(site.store).final_gaps(other) == []
 
 
-def test_a_segment_that_is_lost_before_a_gap_still_ends_the_window():
-    async def scenario():
-        site = Site()
-        manifest = await site.back_up()
-        puts(site.log, "wanted", 12)
-        end_ms = await site.archive_quiet_hour()
-        await site.cause_gap()
-        await site.store.delete(sorted(name for name in site.store.objects if name.startswith("archive/"))[3])
-        assert manifest.time_ms < await site.end_ms(manifest) < end_ms - HOUR
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_segment_that_is_lost_before_a_gap_still_ends_the_window():
+    site = Site()
+    manifest = await site.back_up()
+    puts(site.log, "wanted", 12)
+    end_ms = await site.archive_quiet_hour()
+    await site.cause_gap()
+    await site.store.delete(sorted(name for name in site.store.objects if name.startswith("archive/"))[3])
+    assert manifest.time_ms < await site.end_ms(manifest) < end_ms - HOUR
 
 
-def test_a_backup_without_the_group_gains_nothing_from_a_gap_in_a_pruned_log():
-    async def scenario():
-        site = Site()
-        puts(site.log, "pruned", 8)
-        await site.archive_quiet_hour()
-        await site.cause_gap()
-        (log,) = (await logs_at(site.store, CLUSTER, site.log.now_ms)).values()
-        assert await log_before_gap(site.store, log, 0)
-        assert await log_before_gap(site.store, replace(log, segments=log.segments[1:]), 0) is None
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_backup_without_the_group_gains_nothing_from_a_gap_in_a_pruned_log():
+    site = Site()
+    puts(site.log, "pruned", 8)
+    await site.archive_quiet_hour()
+    await site.cause_gap()
+    (log,) = (await logs_at(site.store, CLUSTER, site.log.now_ms)).values()
+    assert await log_before_gap(site.store, log, 0)
+    assert await log_before_gap(site.store, replace(log, segments=log.segments[1:]), 0) is None
 
 
-def test_the_time_of_a_failure_may_follow_a_gap_only_by_the_tolerance_of_clocks(tmp_path):
-    async def scenario():
-        site = Site()
-        manifest = await site.back_up()
-        puts(site.log, "wanted", 3)
-        limit_ms = await site.archive_quiet_hour() + TOLERANCE_MS
-        await site.cause_gap()
-        work = Restore(site.store, tmp_path)
-        try:
-            assert len(list(work.pairs(await work.rebuild(manifest, limit_ms, (b"", b""))))) == 3
-            with pytest.raises(BackupError, match="has a gap"):
-                await work.rebuild(manifest, limit_ms + 1, (b"", b""))
-        finally:
-            work.close()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_the_time_of_a_failure_may_follow_a_gap_only_by_the_tolerance_of_clocks(tmp_path):
+    site = Site()
+    manifest = await site.back_up()
+    puts(site.log, "wanted", 3)
+    limit_ms = await site.archive_quiet_hour() + TOLERANCE_MS
+    await site.cause_gap()
+    work = Restore(site.store, tmp_path)
+    try:
+        assert len(list(work.pairs(await work.rebuild(manifest, limit_ms, (b"", b""))))) == 3
+        with pytest.raises(BackupError, match="has a gap"):
+            await work.rebuild(manifest, limit_ms + 1, (b"", b""))
+    finally:
+        work.close()
 
 
 @pytest.mark.parametrize("later_writes", [0, 2])

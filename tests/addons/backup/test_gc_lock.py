@@ -180,26 +180,23 @@ async def test_a_backup_that_a_deletion_considered_abandoned_is_withdrawn(world:
 
 
 @pytest.mark.parametrize("rewrite", [False, True])
-def test_a_backup_that_overtakes_a_removal_is_intact(rewrite: bool) -> None:
-    @in_world(groups=(1,), controllers=1, replicas=1)
-    async def scenario(world: World) -> None:
-        store = InMemory()
-        first = await Backup(world.controller, world._dialer, store, Random(1)).create()
-        delete = store.delete
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_backup_that_overtakes_a_removal_is_intact(world: World, *, rewrite: bool) -> None:
+    store = InMemory()
+    first = await Backup(world.controller, world._dialer, store, Random(1)).create()
+    delete = store.delete
 
-        async def back_up_and_delete(name: str) -> None:
-            if name == chunk_name(first.controllers):
-                await Backup(world.controller, world._dialer, store, Random(2)).create(rewrite)
-            await delete(name)
+    async def back_up_and_delete(name: str) -> None:
+        if name == chunk_name(first.controllers):
+            await Backup(world.controller, world._dialer, store, Random(2)).create(rewrite)
+        await delete(name)
 
-        store.delete = back_up_and_delete  # type: ignore[method-assign]
-        with pytest.raises(BackupError, match="has started"):
-            await catalog.delete(store, first.id)
-        (second,) = await catalog.list_backups(store)
-        await catalog.verify(store, second)
-        assert ExportedState.FromString(await store.get_chunk(second.controllers)).config.num
-
-    scenario()
+    store.delete = back_up_and_delete  # type: ignore[method-assign]
+    with pytest.raises(BackupError, match="has started"):
+        await catalog.delete(store, first.id)
+    (second,) = await catalog.list_backups(store)
+    await catalog.verify(store, second)
+    assert ExportedState.FromString(await store.get_chunk(second.controllers)).config.num
 
 
 def test_a_backup_of_padded_chunks_is_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,6 +20,7 @@ from tests.addons.backup.archived_logs import puts, restored, single_group_log
 from tests.addons.backup.in_memory import InMemory
 from tests.addons.backup.scheduled_cluster import DAY, World
 from tests.doubles import inline
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 
@@ -69,20 +70,18 @@ async def garbage(store):
 # ---- Holds
 
 
-def test_the_writes_that_a_recovery_has_lost_can_be_restored_days_later(world, tmp_path):
-    async def scenario():
-        await world.run(keep=1)
-        moment = puts(world.log, "lost", 9)
-        await world.run(keep=1)
-        now_ms, world.log = world.log.now_ms, single_group_log()
-        world.log.now_ms = now_ms
-        recover(world)
-        for number in (2, 3, 4):
-            puts(world.log, "new", 9, term=world.log.entries[-1].term)
-            assert await world.run(keep=1, after_ms=DAY) == ["b1", f"b{number}"]
-        assert "lost8" in await restored(world.store, tmp_path, moment)
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_the_writes_that_a_recovery_has_lost_can_be_restored_days_later(world, tmp_path):
+    await world.run(keep=1)
+    moment = puts(world.log, "lost", 9)
+    await world.run(keep=1)
+    now_ms, world.log = world.log.now_ms, single_group_log()
+    world.log.now_ms = now_ms
+    recover(world)
+    for number in (2, 3, 4):
+        puts(world.log, "new", 9, term=world.log.entries[-1].term)
+        assert await world.run(keep=1, after_ms=DAY) == ["b1", f"b{number}"]
+    assert "lost8" in await restored(world.store, tmp_path, moment)
 
 
 @in_virtual_time

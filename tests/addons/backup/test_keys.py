@@ -22,6 +22,7 @@ from shardkv_addons.backup.stores.encryption import (
     read_key_file,
 )
 from tests.addons.backup.in_memory import InMemory
+from tests.helpers.runners import on_a_real_loop
 
 pytestmark = pytest.mark.timeout(180)
 ONE, OTHER = BackupKey(bytes(range(32))), BackupKey(bytes(32))
@@ -80,38 +81,36 @@ def test_the_name_of_a_chunk_reveals_nothing_of_its_content() -> None:
 # ---- Stores
 
 
-def test_a_store_uses_one_key_or_none() -> None:
-    async def scenario() -> None:
-        store = InMemory()
-        await check_store_key(EncryptedStore(store, ONE), writing=False)
-        assert not store.objects, "a read must not change the store"
-        await check_store_key(EncryptedStore(store, ONE), writing=True)
-        assert json.loads(store.objects[KEY_ID_FILE])["key"] == ONE.id
-        await check_store_key(EncryptedStore(store, ONE), writing=True)
-        before = dict(store.objects)
-        for writing in (True, False):
-            with pytest.raises(WrongKey, match=f"encrypted with key {ONE.id}: --key-file has key {OTHER.id}"):
-                await check_store_key(EncryptedStore(store, OTHER), writing=writing)
-            with pytest.raises(WrongKey, match=f"encrypted with key {ONE.id}: use its --key-file"):
-                await check_store_key(store, writing=writing)
-        assert store.objects == before
+@on_a_real_loop
+async def test_a_store_uses_one_key_or_none() -> None:
+    store = InMemory()
+    await check_store_key(EncryptedStore(store, ONE), writing=False)
+    assert not store.objects, "a read must not change the store"
+    await check_store_key(EncryptedStore(store, ONE), writing=True)
+    assert json.loads(store.objects[KEY_ID_FILE])["key"] == ONE.id
+    await check_store_key(EncryptedStore(store, ONE), writing=True)
+    before = dict(store.objects)
+    for writing in (True, False):
+        with pytest.raises(WrongKey, match=f"encrypted with key {ONE.id}: --key-file has key {OTHER.id}"):
+            await check_store_key(EncryptedStore(store, OTHER), writing=writing)
+        with pytest.raises(WrongKey, match=f"encrypted with key {ONE.id}: use its --key-file"):
+            await check_store_key(store, writing=writing)
+    assert store.objects == before
 
-        # Without the marker, the objects still identify their key.
-        del store.objects[KEY_ID_FILE]
-        await EncryptedStore(store, ONE).put("backups/x.json", b"{}")
-        for wrong in (store, EncryptedStore(store, OTHER)):
-            with pytest.raises(WrongKey, match=ONE.id):
-                await check_store_key(wrong, writing=False)
+    # Without the marker, the objects still identify their key.
+    del store.objects[KEY_ID_FILE]
+    await EncryptedStore(store, ONE).put("backups/x.json", b"{}")
+    for wrong in (store, EncryptedStore(store, OTHER)):
+        with pytest.raises(WrongKey, match=ONE.id):
+            await check_store_key(wrong, writing=False)
 
-        plain = InMemory()
-        plain.objects["backups/x.json"] = b"{}"
-        await check_store_key(plain, writing=True)
-        for writing in (True, False):
-            with pytest.raises(WrongKey, match="not encrypted: run the command without --key-file"):
-                await check_store_key(EncryptedStore(plain, ONE), writing=writing)
-        assert list(plain.objects) == ["backups/x.json"]
-
-    asyncio.run(scenario())
+    plain = InMemory()
+    plain.objects["backups/x.json"] = b"{}"
+    await check_store_key(plain, writing=True)
+    for writing in (True, False):
+        with pytest.raises(WrongKey, match="not encrypted: run the command without --key-file"):
+            await check_store_key(EncryptedStore(plain, ONE), writing=writing)
+    assert list(plain.objects) == ["backups/x.json"]
 
 
 # ---- Key files

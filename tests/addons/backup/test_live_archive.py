@@ -13,6 +13,7 @@ from shardkv_addons.backup.retention import catalog
 from tests.addons.backup.archived_logs import Cluster, Log, made, puts, restored, single_group_log
 from tests.addons.backup.in_memory import InMemory
 from tests.helpers.cases import cases
+from tests.helpers.runners import on_a_real_loop
 
 
 class Racing(InMemory):
@@ -81,92 +82,80 @@ def test_a_reader_succeeds_wherever_a_writer_interrupts_it(reader, writer, tmp_p
     assert next(number for number in count(1) if not asyncio.run(is_interrupted(number))) > 3
 
 
-def test_a_segment_that_a_listing_skips_after_the_watermark_is_no_gap(tmp_path) -> None:
-    async def scenario() -> None:
-        store, log = InMemory(), single_group_log()
-        await made(store, log)
-        end = puts(log, "a", 2)
-        puts(log, "b", 10)
-        names = await log.archive(store)
-        await log.archive(store, until=5, time_ms=end)
-        await store.delete(names[1])
-        assert len(await restored(store, tmp_path, end)) == 2
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_segment_that_a_listing_skips_after_the_watermark_is_no_gap(tmp_path) -> None:
+    store, log = InMemory(), single_group_log()
+    await made(store, log)
+    end = puts(log, "a", 2)
+    puts(log, "b", 10)
+    names = await log.archive(store)
+    await log.archive(store, until=5, time_ms=end)
+    await store.delete(names[1])
+    assert len(await restored(store, tmp_path, end)) == 2
 
 
-def test_pruning_keeps_the_whole_log_of_a_group_that_joined_after_the_oldest_backup() -> None:
-    async def scenario() -> None:
-        store, first, later = InMemory(), Log(1), Log(2)
-        await backup_named(store, "deleted", first)
-        await backup_named(store, "oldest", first)
-        puts(later, "x", 20)
-        await backup_named(store, "newest", first, later)
-        names = await later.archive(store)
-        await catalog.delete(store, "deleted")
-        assert set(names) <= store.objects.keys()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_pruning_keeps_the_whole_log_of_a_group_that_joined_after_the_oldest_backup() -> None:
+    store, first, later = InMemory(), Log(1), Log(2)
+    await backup_named(store, "deleted", first)
+    await backup_named(store, "oldest", first)
+    puts(later, "x", 20)
+    await backup_named(store, "newest", first, later)
+    names = await later.archive(store)
+    await catalog.delete(store, "deleted")
+    assert set(names) <= store.objects.keys()
 
 
-def test_pruning_keeps_the_whole_log_of_a_group_that_has_the_number_of_an_earlier_one() -> None:
-    async def scenario() -> None:
-        store, first, lost, successor = InMemory(), Log(1), Log(2), Log(2)
-        successor.name = replace(successor.name, incarnation=f"{7:016x}")
-        await backup_named(store, "deleted", first, lost)
-        await backup_named(store, "oldest", first, lost)
-        puts(successor, "x", 20)
-        await backup_named(store, "newest", first, successor)
-        names = await successor.archive(store)
-        await catalog.delete(store, "deleted")
-        assert set(names) <= store.objects.keys()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_pruning_keeps_the_whole_log_of_a_group_that_has_the_number_of_an_earlier_one() -> None:
+    store, first, lost, successor = InMemory(), Log(1), Log(2), Log(2)
+    successor.name = replace(successor.name, incarnation=f"{7:016x}")
+    await backup_named(store, "deleted", first, lost)
+    await backup_named(store, "oldest", first, lost)
+    puts(successor, "x", 20)
+    await backup_named(store, "newest", first, successor)
+    names = await successor.archive(store)
+    await catalog.delete(store, "deleted")
+    assert set(names) <= store.objects.keys()
 
 
-def test_a_backup_that_is_deleted_while_it_is_read_is_not_called_corrupt() -> None:
-    async def scenario() -> None:
-        store = InMemory()
-        manifest = await made(store, single_group_log())
-        await catalog.delete(store, manifest.id)
-        with pytest.raises(BackupError, match="was deleted while it was being read"):
-            async with catalog.reading(store, manifest):
-                await catalog.verify(store, manifest)
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_backup_that_is_deleted_while_it_is_read_is_not_called_corrupt() -> None:
+    store = InMemory()
+    manifest = await made(store, single_group_log())
+    await catalog.delete(store, manifest.id)
+    with pytest.raises(BackupError, match="was deleted while it was being read"):
+        async with catalog.reading(store, manifest):
+            await catalog.verify(store, manifest)
 
 
-def test_a_lost_range_gets_every_archived_write_whatever_the_other_archives_lack(tmp_path) -> None:
-    async def scenario() -> None:
-        store, other, lost = InMemory(), Log(1), Log(2)
-        manifest = await made(store, other, lost)
-        watermark_ms = puts(lost, "x", 5)
-        puts(lost, "y", 3)  # The archiver read these after it had noted the watermark's time.
-        await lost.archive(store, time_ms=watermark_ms)
-        puts(other, "a", 12)
-        await store.delete((await other.archive(store))[1])
-        work = Restore(store, tmp_path)
-        try:
-            assert len(list(work.pairs(await work.rebuild(manifest, watermark_ms, (b"m", b"")), b"m"))) == 8
-        finally:
-            work.close()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_lost_range_gets_every_archived_write_whatever_the_other_archives_lack(tmp_path) -> None:
+    store, other, lost = InMemory(), Log(1), Log(2)
+    manifest = await made(store, other, lost)
+    watermark_ms = puts(lost, "x", 5)
+    puts(lost, "y", 3)  # The archiver read these after it had noted the watermark's time.
+    await lost.archive(store, time_ms=watermark_ms)
+    puts(other, "a", 12)
+    await store.delete((await other.archive(store))[1])
+    work = Restore(store, tmp_path)
+    try:
+        assert len(list(work.pairs(await work.rebuild(manifest, watermark_ms, (b"m", b"")), b"m"))) == 8
+    finally:
+        work.close()
 
 
-def test_a_gap_in_the_archive_of_the_lost_range_itself_is_an_error(tmp_path) -> None:
-    async def scenario() -> None:
-        store, other, lost = InMemory(), Log(1), Log(2)
-        manifest = await made(store, other, lost)
-        puts(other, "a", 12)
-        end_ms = puts(lost, "x", 12)
-        await other.archive(store)
-        await store.delete((await lost.archive(store))[1])
-        work = Restore(store, tmp_path)
-        try:
-            with pytest.raises(BackupError, match="group 2"):
-                await work.rebuild(manifest, end_ms, (b"m", b""))
-        finally:
-            work.close()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_gap_in_the_archive_of_the_lost_range_itself_is_an_error(tmp_path) -> None:
+    store, other, lost = InMemory(), Log(1), Log(2)
+    manifest = await made(store, other, lost)
+    puts(other, "a", 12)
+    end_ms = puts(lost, "x", 12)
+    await other.archive(store)
+    await store.delete((await lost.archive(store))[1])
+    work = Restore(store, tmp_path)
+    try:
+        with pytest.raises(BackupError, match="group 2"):
+            await work.rebuild(manifest, end_ms, (b"m", b""))
+    finally:
+        work.close()

@@ -17,6 +17,7 @@ from tests.addons.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.addons.backup.busy_cluster import simulated_backups
 from tests.addons.backup.in_memory import InMemory
 from tests.addons.backup.restoring import add_backup
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.world import in_world
 
 
@@ -109,16 +110,14 @@ async def test_a_running_archiver_admits_no_group_of_a_cluster_that_has_replaced
     assert not [name for name in store.objects if "/2-" in name]
 
 
-def test_a_restore_rejects_an_archive_that_shares_no_group_with_the_backup(tmp_path):
-    async def scenario():
-        store, foreign = InMemory(), Log(2)
-        manifest = await made(store, Log(1))
-        at_ms = puts(foreign, "k", 3)
-        await foreign.archive(store)
-        with pytest.raises(BackupError, match="may belong to another cluster"):
-            await Restore(store, tmp_path).rebuild(manifest, max(at_ms, manifest.time_ms + 1))
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_restore_rejects_an_archive_that_shares_no_group_with_the_backup(tmp_path):
+    store, foreign = InMemory(), Log(2)
+    manifest = await made(store, Log(1))
+    at_ms = puts(foreign, "k", 3)
+    await foreign.archive(store)
+    with pytest.raises(BackupError, match="may belong to another cluster"):
+        await Restore(store, tmp_path).rebuild(manifest, max(at_ms, manifest.time_ms + 1))
 
 
 def test_the_service_can_be_installed_on_a_location_with_a_reserve(tmp_path):

@@ -86,24 +86,21 @@ def test_backups_are_exact_while_the_map_keeps_changing(seed):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("ahead", [1, 2])
-def test_a_handover_is_whole_although_the_clocks_put_it_on_both_sides_of_the_time(ahead):
-    @two_groups
-    async def scenario(world):
-        for process in world.processes.values():
-            process.skew_ms = 1900 * (process.gid == ahead)
-        pairs = await fill(world)
+@two_groups
+async def test_a_handover_is_whole_although_the_clocks_put_it_on_both_sides_of_the_time(world, *, ahead):
+    for process in world.processes.values():
+        process.skew_ms = 1900 * (process.gid == ahead)
+    pairs = await fill(world)
 
-        async def move():
-            await world.move(await shard_of(world, 1), 2)
-            await world.settle()
+    async def move():
+        await world.move(await shard_of(world, 1), 2)
+        await world.settle()
 
-        with once_the_time_is_chosen(move):
-            run = Run(world)
-            await run
-        assert await run.restore() == pairs
-        assert not any("cannot begin" in note for note in run.notes)
-
-    scenario()
+    with once_the_time_is_chosen(move):
+        run = Run(world)
+        await run
+    assert await run.restore() == pairs
+    assert not any("cannot begin" in note for note in run.notes)
 
 
 @pytest.mark.costly

@@ -12,6 +12,7 @@ from shardkv_addons.backup.manifest import BackupError, GroupBackup, Manifest
 from shardkv_addons.backup.restoring.put_back import archive_end_ms, before_loss, lost_groups
 from tests.addons.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.addons.backup.in_memory import InMemory
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
@@ -53,19 +54,17 @@ async def test_without_an_archive_the_last_backup_before_the_loss_is_chosen(worl
 
 
 @pytest.mark.parametrize("fault", [None, "gap", "end", "watermark"])
-def test_a_warning_says_that_the_newest_archived_values_cannot_be_recovered(fault) -> None:
-    async def scenario() -> None:
-        store, other, lost, warnings = InMemory(), Log(1), Log(2), []
-        manifest = await made(store, other, lost)
-        newest_ms = puts(lost, "x", 20)
-        names = await lost.archive(store)
-        if fault == "watermark":
-            await store.put(watermark_name(CLUSTER, lost.name), b"?")
-        elif fault:
-            await store.delete(names[2 if fault == "gap" else -1])
-        controller = mock.Mock(query=mock.AsyncMock(return_value=mock.Mock(groups={1: None})))
-        end_ms = await archive_end_ms(RecoveryWindows(store), controller, manifest, [2], 30, warnings.append)
-        assert (end_ms == newest_ms) == (fault is None)
-        assert [each.startswith("the writes of group 2 after") for each in warnings] == [True] * bool(fault)
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_warning_says_that_the_newest_archived_values_cannot_be_recovered(fault) -> None:
+    store, other, lost, warnings = InMemory(), Log(1), Log(2), []
+    manifest = await made(store, other, lost)
+    newest_ms = puts(lost, "x", 20)
+    names = await lost.archive(store)
+    if fault == "watermark":
+        await store.put(watermark_name(CLUSTER, lost.name), b"?")
+    elif fault:
+        await store.delete(names[2 if fault == "gap" else -1])
+    controller = mock.Mock(query=mock.AsyncMock(return_value=mock.Mock(groups={1: None})))
+    end_ms = await archive_end_ms(RecoveryWindows(store), controller, manifest, [2], 30, warnings.append)
+    assert (end_ms == newest_ms) == (fault is None)
+    assert [each.startswith("the writes of group 2 after") for each in warnings] == [True] * bool(fault)

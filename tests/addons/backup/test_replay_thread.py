@@ -13,28 +13,26 @@ from shardkv_addons.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv_addons.backup.restoring.restore import Restore
 from tests.addons.backup.archived_logs import made, puts, single_group_log
 from tests.addons.backup.in_memory import InMemory
+from tests.helpers.runners import on_a_real_loop
 
 
-def test_the_scratch_database_leaves_no_callback_on_the_event_loop(tmp_path):
+@on_a_real_loop
+async def test_the_scratch_database_leaves_no_callback_on_the_event_loop(tmp_path):
     """Such a callback could run while the thread writes, and write the thread's batch a second time."""
-
-    async def scenario():
-        loop = asyncio.get_running_loop()
-        with (
-            closing(ScratchDatabase(tmp_path)) as database,
-            mock.patch.object(loop, "call_soon") as call_soon,
-            mock.patch.object(loop, "call_at") as call_at,
-        ):
-            partition = database.new_partition()
-            partition.load([(b"a", b"1"), (b"b", b"2"), (b"c", b"3")])
-            partition.finish_loading(SnapshotMeta(1, 1))
-            partition.write([(b"a", b"b")], {b"b": None, b"d": b"4"}, SnapshotMeta(2, 1))
-            partition.reclaim(b"a", b"b")
-            partition.reclaim_at_once(b"a", b"b")
-            assert dict(partition.scan(b"", b"z")) == {b"c": b"3", b"d": b"4"}
-        assert call_soon.call_args_list == call_at.call_args_list == []
-
-    asyncio.run(scenario())
+    loop = asyncio.get_running_loop()
+    with (
+        closing(ScratchDatabase(tmp_path)) as database,
+        mock.patch.object(loop, "call_soon") as call_soon,
+        mock.patch.object(loop, "call_at") as call_at,
+    ):
+        partition = database.new_partition()
+        partition.load([(b"a", b"1"), (b"b", b"2"), (b"c", b"3")])
+        partition.finish_loading(SnapshotMeta(1, 1))
+        partition.write([(b"a", b"b")], {b"b": None, b"d": b"4"}, SnapshotMeta(2, 1))
+        partition.reclaim(b"a", b"b")
+        partition.reclaim_at_once(b"a", b"b")
+        assert dict(partition.scan(b"", b"z")) == {b"c": b"3", b"d": b"4"}
+    assert call_soon.call_args_list == call_at.call_args_list == []
 
 
 def test_an_interrupted_restore_closes_its_database_only_after_the_replay(tmp_path, monkeypatch):

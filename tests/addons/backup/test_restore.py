@@ -260,28 +260,22 @@ async def test_an_interrupted_restore_is_replaced_although_the_map_has_changed(w
 @pytest.mark.parametrize(
     "ends_by", cases([restore, lambda world: abort(world.controller, world._dialer)], fast=1)
 )
-def test_an_interrupted_restore_ends_although_a_group_has_left(
-    ends_by: Callable[[World], Awaitable[object]],
+@in_world(groups=(1, 2, 3), controllers=1)
+async def test_an_interrupted_restore_ends_although_a_group_has_left(
+    world: World, *, ends_by: Callable[[World], Awaitable[object]]
 ) -> None:
     """The group keeps its locked shards until the restore ends, and the map no longer names the group."""
-
-    @in_world(groups=(1, 2, 3), controllers=1)
-    async def scenario(world: World) -> None:
-        await interrupted_restore(world, 0.3)
-        await world.leave(2)
-        await world.leave(1)  # Some shards now have to migrate from group 2 to 1 to 3.
-        await asyncio.sleep(15)
-        target = (await world.leader(3)).server
-        assert isinstance(target, GroupServer)
-        stuck = [
-            target.leader_tasks.status(row).why for row in target.machine.ownership.in_state(State.PULLING)
-        ]
-        assert stuck and all("keeps it until a restore ends" in why for why in stuck)
-        await ends_by(world)
-        await world.settle()
-        assert await everything(world) == (dict(NEW) if ends_by is restore else {})
-
-    scenario()
+    await interrupted_restore(world, 0.3)
+    await world.leave(2)
+    await world.leave(1)  # Some shards now have to migrate from group 2 to 1 to 3.
+    await asyncio.sleep(15)
+    target = (await world.leader(3)).server
+    assert isinstance(target, GroupServer)
+    stuck = [target.leader_tasks.status(row).why for row in target.machine.ownership.in_state(State.PULLING)]
+    assert stuck and all("keeps it until a restore ends" in why for why in stuck)
+    await ends_by(world)
+    await world.settle()
+    assert await everything(world) == (dict(NEW) if ends_by is restore else {})
 
 
 @in_world(groups=(1, 2), controllers=1)

@@ -13,6 +13,7 @@ from shardkv_addons.backup.stores.clusters import cluster_labels
 from tests.addons.backup.archived_logs import CLUSTER, Cluster, Log, made, puts, restored, single_group_log
 from tests.addons.backup.in_memory import InMemory
 from tests.addons.backup.restoring import add_backup
+from tests.helpers.runners import on_a_real_loop
 
 
 def chosen(store, id="", at=None, **options):
@@ -88,76 +89,68 @@ async def latest(store, id=""):
     ("fault", "keys", "warning"),
     [("none", 20, ""), ("no archive", 0, ""), ("gap", 6, "has a gap"), ("watermark", 0, "is corrupt")],
 )
-def test_the_latest_time_can_be_restored(tmp_path, fault, keys, warning):
-    async def scenario():
-        store, log = InMemory(), single_group_log()
-        await made(store, log)
-        puts(log, "a", 20)
-        names = [] if fault == "no archive" else await log.archive(store)
-        if fault == "gap":
-            await store.delete(names[2])
-        if fault == "watermark":
-            await store.put(watermark_name(CLUSTER, log.name), b"?")
-        point, warned = await latest(store)
-        assert len(await restored(store, tmp_path, point.time_ms)) == keys
-        assert warning in warned if warning else not warned
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_the_latest_time_can_be_restored(tmp_path, fault, keys, warning):
+    store, log = InMemory(), single_group_log()
+    await made(store, log)
+    puts(log, "a", 20)
+    names = [] if fault == "no archive" else await log.archive(store)
+    if fault == "gap":
+        await store.delete(names[2])
+    if fault == "watermark":
+        await store.put(watermark_name(CLUSTER, log.name), b"?")
+    point, warned = await latest(store)
+    assert len(await restored(store, tmp_path, point.time_ms)) == keys
+    assert warning in warned if warning else not warned
 
 
 @pytest.mark.parametrize("lag_ms", [MAX_ROUND_MS, MAX_ROUND_MS + 1])
-def test_a_group_that_holds_back_the_latest_time_is_reported(lag_ms):
-    async def scenario():
-        store, one, two = InMemory(), Log(1), Log(2)
-        await made(store, one, two)
-        end_ms = puts(one, "a", 1)
-        await one.archive(store)
-        await two.archive(store, time_ms=end_ms + lag_ms)
-        point, warned = await latest(store)
-        assert point.time_ms == end_ms and bool(warned) == (lag_ms > MAX_ROUND_MS)
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_group_that_holds_back_the_latest_time_is_reported(lag_ms):
+    store, one, two = InMemory(), Log(1), Log(2)
+    await made(store, one, two)
+    end_ms = puts(one, "a", 1)
+    await one.archive(store)
+    await two.archive(store, time_ms=end_ms + lag_ms)
+    point, warned = await latest(store)
+    assert point.time_ms == end_ms and bool(warned) == (lag_ms > MAX_ROUND_MS)
 
 
 @pytest.mark.parametrize(
     ("lag_ms", "gap_gid", "limiting_gid"),
     [(5, None, None), (MAX_ROUND_MS + 1, None, 2), (-MAX_ROUND_MS - 1, None, 1), (5, 1, 1), (5, 2, 2)],
 )
-def test_a_group_that_has_joined_after_the_backup_may_lag_like_any_other(lag_ms, gap_gid, limiting_gid):
-    async def scenario():
-        store, one, joined = InMemory(), Log(1), Log(2)
-        await made(store, one)
-        end_ms = max(puts(one, "a", 20), puts(joined, "x", 20)) + 2 * MAX_ROUND_MS
-        names = {
-            1: await one.archive(store, time_ms=end_ms),
-            2: await joined.archive(store, time_ms=end_ms - lag_ms),
-        }
-        if gap_gid:
-            await store.delete(names[gap_gid][2])
-        _, warned = await latest(store)
-        assert f"the log of group {limiting_gid} has a gap" in warned if limiting_gid else not warned
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_group_that_has_joined_after_the_backup_may_lag_like_any_other(lag_ms, gap_gid, limiting_gid):
+    store, one, joined = InMemory(), Log(1), Log(2)
+    await made(store, one)
+    end_ms = max(puts(one, "a", 20), puts(joined, "x", 20)) + 2 * MAX_ROUND_MS
+    names = {
+        1: await one.archive(store, time_ms=end_ms),
+        2: await joined.archive(store, time_ms=end_ms - lag_ms),
+    }
+    if gap_gid:
+        await store.delete(names[gap_gid][2])
+    _, warned = await latest(store)
+    assert f"the log of group {limiting_gid} has a gap" in warned if limiting_gid else not warned
 
 
-def test_the_latest_time_comes_from_the_newest_backup_that_reaches_it():
-    async def scenario():
-        store, cluster = InMemory(), Cluster(single_group_log())
-        older = replace(await made(store, cluster.log), id="older")
-        await store.put(manifest_name(older.id), older.encode())
-        puts(cluster.log, "a", 9)
-        newer = await made(store, cluster.log)
-        failure_ms = puts(cluster.log, "b", 3)
-        await cluster.archive(store)
-        assert (await latest(store))[0].manifest == newer
-        cluster.recover(10)
-        now_ms = puts(cluster.log, "c", 9, term=5)
-        await cluster.archive(store)
-        point, _ = await latest(store)
-        assert (point.manifest, point.time_ms) == (older, now_ms)
-        assert (await latest(store, newer.id))[0].time_ms == failure_ms
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_the_latest_time_comes_from_the_newest_backup_that_reaches_it():
+    store, cluster = InMemory(), Cluster(single_group_log())
+    older = replace(await made(store, cluster.log), id="older")
+    await store.put(manifest_name(older.id), older.encode())
+    puts(cluster.log, "a", 9)
+    newer = await made(store, cluster.log)
+    failure_ms = puts(cluster.log, "b", 3)
+    await cluster.archive(store)
+    assert (await latest(store))[0].manifest == newer
+    cluster.recover(10)
+    now_ms = puts(cluster.log, "c", 9, term=5)
+    await cluster.archive(store)
+    point, _ = await latest(store)
+    assert (point.manifest, point.time_ms) == (older, now_ms)
+    assert (await latest(store, newer.id))[0].time_ms == failure_ms
 
 
 @pytest.mark.parametrize("members", [{1: 1}, {1: 1, 2: 2}, {1: 1, 2: 0}, {}])

@@ -45,28 +45,22 @@ def archive(tmp_path_factory, without_threads):
 
 
 @pytest.mark.parametrize("prefixes", [(b"first/",), (b"second/",), (), (b"newest/",)])
-def test_a_restore_has_the_rule_of_its_time(archive, prefixes):
+@new_cluster
+async def test_a_restore_has_the_rule_of_its_time(world, *, archive, prefixes):
     url, times = archive
 
-    @new_cluster
-    async def scenario(world):
-        at = [] if prefixes == (b"newest/",) else ["--at", times[prefixes]]
-        result = await Console(world).type("restore", url, *at)
-        assert result.exit_code == 0, result.output
-        rule = (await world.config()).retention
-        assert (rule.prefixes if rule else ()) == prefixes
-        assert ("restored the retention rule" in result.stdout) == bool(prefixes)
-        assert all(f"'{each.decode()}' are retained for 1h" in result.stdout for each in prefixes)
-
-    scenario()
+    at = [] if prefixes == (b"newest/",) else ["--at", times[prefixes]]
+    result = await Console(world).type("restore", url, *at)
+    assert result.exit_code == 0, result.output
+    rule = (await world.config()).retention
+    assert (rule.prefixes if rule else ()) == prefixes
+    assert ("restored the retention rule" in result.stdout) == bool(prefixes)
+    assert all(f"'{each.decode()}' are retained for 1h" in result.stdout for each in prefixes)
 
 
-def test_a_cluster_keeps_its_own_rule_and_the_restore_says_so(archive):
-    @new_cluster
-    async def scenario(world):
-        await retain(world, b"own/")
-        report = json.loads((await Console(world).type("restore", archive[0], "-o", "json")).stdout)
-        assert "keeps its own" in report["retention"] and "newest/" in report["retention"]
-        assert (await world.config()).retention.prefixes == (b"own/",)
-
-    scenario()
+@new_cluster
+async def test_a_cluster_keeps_its_own_rule_and_the_restore_says_so(world, *, archive):
+    await retain(world, b"own/")
+    report = json.loads((await Console(world).type("restore", archive[0], "-o", "json")).stdout)
+    assert "keeps its own" in report["retention"] and "newest/" in report["retention"]
+    assert (await world.config()).retention.prefixes == (b"own/",)

@@ -22,6 +22,7 @@ from tests.addons.backup.s3_stores import (
     patient,  # noqa: F401
     store_at,
 )
+from tests.helpers.runners import on_a_real_loop
 
 pytestmark = [pytest.mark.costly, pytest.mark.versions]
 
@@ -117,60 +118,54 @@ def archive():
 
 
 @pytest.mark.parametrize(("markers", "segments"), [(1100, 0), (3, 2500)])
-def test_the_archiver_fails_with_the_cause_if_its_newest_segment_is_not_listed(archive, markers, segments):
-    async def scenario():
-        await archive.start()
-        await archive.run_round()
-        archive.prepend(markers, segments)
-        for step in archive.run_round, archive.run_round, archive.start:
-            with pytest.raises(BackupError, match=r"listing of archive/.* ends early.*without versioning"):
-                await step()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_the_archiver_fails_with_the_cause_if_its_newest_segment_is_not_listed(
+    archive, markers, segments
+):
+    await archive.start()
+    await archive.run_round()
+    archive.prepend(markers, segments)
+    for step in archive.run_round, archive.run_round, archive.start:
+        with pytest.raises(BackupError, match=r"listing of archive/.* ends early.*without versioning"):
+            await step()
 
 
 @pytest.mark.parametrize(("markers", "segments"), [(900, 0), (0, 995), (0, 996), (0, 997)])
-def test_a_complete_listing_fails_no_round(archive, markers, segments):
-    async def scenario():
-        await archive.start()
+@on_a_real_loop
+async def test_a_complete_listing_fails_no_round(archive, markers, segments):
+    await archive.start()
+    await archive.run_round()
+    archive.prepend(markers, segments)
+    await archive.run_round()
+
+
+@on_a_real_loop
+async def test_a_large_archive_costs_two_pages_in_about_a_hundred_rounds(archive):
+    await archive.start()
+    await archive.run_round()
+    archive.prepend(0, 5000)
+    with mock.patch.object(VersionedBucket, "on_page") as on_page:
         await archive.run_round()
-        archive.prepend(markers, segments)
-        await archive.run_round()
-
-    asyncio.run(scenario())
-
-
-def test_a_large_archive_costs_two_pages_in_about_a_hundred_rounds(archive):
-    async def scenario():
-        await archive.start()
-        await archive.run_round()
-        archive.prepend(0, 5000)
-        with mock.patch.object(VersionedBucket, "on_page") as on_page:
-            await archive.run_round()
-            archive.prepend(1100)
-            for _ in range(PAGE_OBJECTS // NAMES_PER_ROUND):
-                await archive.run_round()
-        assert on_page.call_count == 2
-        with pytest.raises(BackupError, match="ends early"):
-            for _ in range(10):
-                await archive.run_round()
-
-    asyncio.run(scenario())
-
-
-def test_the_latest_restore_point_is_refused_if_the_listing_hides_the_archive(archive):
-    async def scenario():
-        cluster = Cluster(single_group_log())
-        backup = await made(archive.store, cluster.log)
-        puts(cluster.log, "later", 3)
-        await cluster.archive(archive.store)
-        assert (await choose_restore_point(archive.store, "", LATEST)).time_ms > backup.time_ms
         archive.prepend(1100)
-        with pytest.raises(BackupError, match="ends early"):
-            await choose_restore_point(archive.store, "", LATEST)
-        assert (await choose_restore_point(archive.store, "", None)).time_ms == backup.time_ms
+        for _ in range(PAGE_OBJECTS // NAMES_PER_ROUND):
+            await archive.run_round()
+    assert on_page.call_count == 2
+    with pytest.raises(BackupError, match="ends early"):
+        for _ in range(10):
+            await archive.run_round()
 
-    asyncio.run(scenario())
+
+@on_a_real_loop
+async def test_the_latest_restore_point_is_refused_if_the_listing_hides_the_archive(archive):
+    cluster = Cluster(single_group_log())
+    backup = await made(archive.store, cluster.log)
+    puts(cluster.log, "later", 3)
+    await cluster.archive(archive.store)
+    assert (await choose_restore_point(archive.store, "", LATEST)).time_ms > backup.time_ms
+    archive.prepend(1100)
+    with pytest.raises(BackupError, match="ends early"):
+        await choose_restore_point(archive.store, "", LATEST)
+    assert (await choose_restore_point(archive.store, "", None)).time_ms == backup.time_ms
 
 
 def test_a_series_that_has_just_been_pruned_is_no_fault_of_the_store(archive):

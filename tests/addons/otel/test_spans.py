@@ -37,6 +37,7 @@ from tests.check.sources import ROOT
 from tests.client.both_clerks import both_clerks, done, run_with_async_clerk
 from tests.client.one_group import DONE, LOST, OneGroup
 from tests.helpers.clerk_methods import result_of
+from tests.helpers.runners import on_a_real_loop, run_with
 from tests.helpers.waiting import until
 from tests.server.four_shards import against_one_group
 from tests.sim.world import in_world
@@ -170,29 +171,27 @@ def test_the_block_of_a_transaction_has_a_span_for_its_commit(clerk, traces):
     assert (commit.parent, commit.attributes[ATTEMPTS]) == (request.context, 1)
 
 
-def test_a_task_that_a_function_starts_stays_in_the_trace_after_the_call(traces):
-    async def scenario(group, clerk):
-        call_has_ended, tasks = asyncio.Event(), []
+@run_with(run_with_async_clerk)
+async def test_a_task_that_a_function_starts_stays_in_the_trace_after_the_call(group, clerk, *, traces):
+    call_has_ended, tasks = asyncio.Event(), []
 
-        async def get_later():
-            await call_has_ended.wait()
-            await clerk.get("k")
+    async def get_later():
+        await call_has_ended.wait()
+        await clerk.get("k")
 
-        def start_task(*_):
-            tasks.append(asyncio.create_task(get_later()))
+    def start_task(*_):
+        tasks.append(asyncio.create_task(get_later()))
 
-        async def function(tx):
-            start_task()
-            tx.put("k", "1")
+    async def function(tx):
+        start_task()
+        tx.put("k", "1")
 
-        await clerk.transact(function)
-        await clerk.delete_prefix("k", on_progress=start_task)
-        call_has_ended.set()
-        await asyncio.gather(*tasks)
-        expected = ["delete_prefix", "delete_prefix > get", "transaction", "transaction > get"]
-        assert sorted(traces.take_tree()) == expected
-
-    run_with_async_clerk(scenario)
+    await clerk.transact(function)
+    await clerk.delete_prefix("k", on_progress=start_task)
+    call_has_ended.set()
+    await asyncio.gather(*tasks)
+    expected = ["delete_prefix", "delete_prefix > get", "transaction", "transaction > get"]
+    assert sorted(traces.take_tree()) == expected
 
 
 def test_a_call_in_an_argument_or_on_another_thread_has_its_own_span(clerk, traces):
@@ -294,7 +293,8 @@ def test_an_async_snapshot_has_a_span_for_its_opening(traces):
     scenario()
 
 
-def test_closing_a_traced_async_generator_closes_the_clerks_own(traces):
+@on_a_real_loop
+async def test_closing_a_traced_async_generator_closes_the_clerks_own(traces):
     events = []
 
     async def items():
@@ -303,58 +303,51 @@ def test_closing_a_traced_async_generator_closes_the_clerks_own(traces):
         finally:
             events.append("closed")
 
-    async def scenario():
-        inner = items()  # This reference keeps the garbage collector from closing it.
-        traced = _iterate_async(Call(ShardKVInstrumentor()._tracing, "scan", None, (), {}), inner)
-        await anext(traced)
-        await traced.aclose()
-        assert events == ["closed"]
-
-    asyncio.run(scenario())
+    inner = items()  # This reference keeps the garbage collector from closing it.
+    traced = _iterate_async(Call(ShardKVInstrumentor()._tracing, "scan", None, (), {}), inner)
+    await anext(traced)
+    await traced.aclose()
+    assert events == ["closed"]
 
 
-def test_background_work_has_no_span_and_keeps_none(traces):
-    async def scenario(group, clerk):
-        async def call(address, method, *arguments):
-            seen.append((method, get_current_span()))
-            return await OneGroup.call(group, address, method, *arguments)
+@run_with(run_with_async_clerk)
+async def test_background_work_has_no_span_and_keeps_none(group, clerk, *, traces):
+    async def call(address, method, *arguments):
+        seen.append((method, get_current_span()))
+        return await OneGroup.call(group, address, method, *arguments)
 
-        seen, group.call = [], call
-        lock = clerk.lock("l", ttl=3)
-        with traces.request():
-            await lock.acquire()
-            watch = clerk.watch("w")
+    seen, group.call = [], call
+    lock = clerk.lock("l", ttl=3)
+    with traces.request():
+        await lock.acquire()
+        watch = clerk.watch("w")
+        await watch.next()
+    traces.take()
+    seen.clear()
+    await asyncio.sleep(100)
+    assert {method for method, _ in seen} >= {"kv.write", "kv.watch", "ctl.changes"}
+    assert {span for _, span in seen} == {INVALID_SPAN}
+    assert traces.take_names() == []
+    watch.close()
+    await lock.release()
+
+
+@run_with(run_with_async_clerk)
+async def test_a_watch_that_starts_again_in_next_inherits_no_span(group, clerk, *, traces):
+    async def poll(payload):
+        seen.append(get_current_span())
+        return await serve(payload)
+
+    seen, serve = [], group.watches.poll
+    group.watches.poll = poll
+    group.fate = lambda frame: LOST
+    with clerk.watch("w") as watch:
+        with pytest.raises(ShardKVError):
             await watch.next()
-        traces.take()
-        seen.clear()
-        await asyncio.sleep(100)
-        assert {method for method, _ in seen} >= {"kv.write", "kv.watch", "ctl.changes"}
-        assert {span for _, span in seen} == {INVALID_SPAN}
-        assert traces.take_names() == []
-        watch.close()
-        await lock.release()
-
-    run_with_async_clerk(scenario)
-
-
-def test_a_watch_that_starts_again_in_next_inherits_no_span(traces):
-    async def scenario(group, clerk):
-        async def poll(payload):
-            seen.append(get_current_span())
-            return await serve(payload)
-
-        seen, serve = [], group.watches.poll
-        group.watches.poll = poll
-        group.fate = lambda frame: LOST
-        with clerk.watch("w") as watch:
-            with pytest.raises(ShardKVError):
-                await watch.next()
-            group.fate = lambda frame: DONE
-            with traces.request():
-                await watch.next()
-        assert set(seen) == {INVALID_SPAN}
-
-    run_with_async_clerk(scenario)
+        group.fate = lambda frame: DONE
+        with traces.request():
+            await watch.next()
+    assert set(seen) == {INVALID_SPAN}
 
 
 @pytest.mark.costly
@@ -374,31 +367,27 @@ def test_the_background_thread_keeps_no_span(clerk, group, traces):
 # ---- Interruptions
 
 
-def test_a_cancelled_call_ends_its_span(traces):
-    async def scenario(group, clerk):
-        group.gate.clear()
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(1):
-                await clerk.get("k")
-        assert get_current_span() is INVALID_SPAN
-        assert errors_of(traces.take()) == ["CancelledError"]
-
-    run_with_async_clerk(scenario)
+@run_with(run_with_async_clerk)
+async def test_a_cancelled_call_ends_its_span(group, clerk, *, traces):
+    group.gate.clear()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1):
+            await clerk.get("k")
+    assert get_current_span() is INVALID_SPAN
+    assert errors_of(traces.take()) == ["CancelledError"]
 
 
-def test_an_abandoned_coroutine_does_not_disturb_the_task_that_closes_it(traces, caplog):
-    async def scenario(group, clerk):
-        async def begin():
-            call.send(None)
+@run_with(run_with_async_clerk)
+async def test_an_abandoned_coroutine_does_not_disturb_the_task_that_closes_it(group, clerk, *, traces, caplog):
+    async def begin():
+        call.send(None)
 
-        call = clerk.get("k")
-        await asyncio.create_task(begin())
-        with traces.request() as request:
-            call.close()
-            assert get_current_span() is request
-        assert (traces.take_names(), caplog.records) == (["get", "request"], [])
-
-    run_with_async_clerk(scenario)
+    call = clerk.get("k")
+    await asyncio.create_task(begin())
+    with traces.request() as request:
+        call.close()
+        assert get_current_span() is request
+    assert (traces.take_names(), caplog.records) == (["get", "request"], [])
 
 
 def test_an_interrupted_call_ends_its_span_and_the_handlers_call_has_its_own(clerk, group, traces):

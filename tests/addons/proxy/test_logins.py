@@ -21,6 +21,7 @@ from shardkv_addons.proxy.logins import OPTIONS, Logins, NotVerified
 from shardkv_addons.proxy.probe import ClusterProbe, Readiness, Verdict
 from tests.client.one_group import OneGroup
 from tests.doubles import dialer_double
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 
 CONTROLLER, REPLICA = "c:1", "g:1"
@@ -239,18 +240,16 @@ async def test_a_denial_prompts_a_check_only_if_the_login_may_be_its_cause(scene
     assert user.needs_check
 
 
-def test_a_probe_leaves_a_controller_that_is_cut_off_from_its_leader():
+@in_virtual_time
+async def test_a_probe_leaves_a_controller_that_is_cut_off_from_its_leader():
     async def call(address, *_):
         return ok_reply(b"") if address == CONTROLLER else reject(Code.DENIED, WRONG_LOGIN)
 
-    async def scenario():
-        dialer, shard_map = dialer_double(call), SharedMap()
-        probe = ClusterProbe(ControllerAddresses(["stale:1", CONTROLLER]), shard_map)
-        await probe.ask(dialer)
-        shard_map.source = ControllerClient([CONTROLLER], dialer, Random(0))
-        assert await probe.ask(dialer) is Verdict.ACCEPTED
-
-    run(scenario())
+    dialer, shard_map = dialer_double(call), SharedMap()
+    probe = ClusterProbe(ControllerAddresses(["stale:1", CONTROLLER]), shard_map)
+    await probe.ask(dialer)
+    shard_map.source = ControllerClient([CONTROLLER], dialer, Random(0))
+    assert await probe.ask(dialer) is Verdict.ACCEPTED
 
 
 @in_scene()

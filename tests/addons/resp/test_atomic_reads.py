@@ -41,72 +41,64 @@ async def test_keys_of_one_group_are_read_in_one_frame(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("keys", cases(["az", "ab", "ah"], fast=1))
-def test_reads_never_see_half_of_a_write(keys):
-    @in_world(shards=1, controllers=1)
-    async def scenario(world):
-        await spread(world)
-        writer, reader = (SimulatedProxy(world).connect() for _ in range(2))
-        numbers, counts = count(), set()
+@in_world(shards=1, controllers=1)
+async def test_reads_never_see_half_of_a_write(world, *, keys):
+    await spread(world)
+    writer, reader = (SimulatedProxy(world).connect() for _ in range(2))
+    numbers, counts = count(), set()
 
-        async def write():
-            number = next(numbers)
-            await writer("MSET", keys[0], number, keys[1], number)
-            await writer("DEL", *keys)
-            await asyncio.sleep(world.rng.uniform(0, 0.02))
+    async def write():
+        number = next(numbers)
+        await writer("MSET", keys[0], number, keys[1], number)
+        await writer("DEL", *keys)
+        await asyncio.sleep(world.rng.uniform(0, 0.02))
 
-        async def read():
-            for attempt in count():
-                if attempt >= 10 and len(counts) > 1:
-                    return
-                first, second = await reader("MGET", *keys)
-                assert first == second
-                counts.add(await reader("EXISTS", *keys))
-                await asyncio.sleep(world.rng.uniform(0, 0.01))
+    async def read():
+        for attempt in count():
+            if attempt >= 10 and len(counts) > 1:
+                return
+            first, second = await reader("MGET", *keys)
+            assert first == second
+            counts.add(await reader("EXISTS", *keys))
+            await asyncio.sleep(world.rng.uniform(0, 0.01))
 
-        await alongside([write], read())
-        assert counts == {0, 2}
-
-    scenario()
+    await alongside([write], read())
+    assert counts == {0, 2}
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("cause", ["bytes", "pairs", "probes of two shards"])
-def test_a_write_between_two_slices_of_a_frame_is_noticed(cause):
-    @in_world(shards=1, controllers=1)
-    async def scenario(world):
-        await spread(world)
-        client, writer = SimulatedProxy(world).connect(), world.clerk()
-        await client("MSET", "a", "old", "h", "old")
-        between, slice_pairs = ["b", "c"], 3 if cause == "pairs" else SLICE_PAIRS
-        if cause == "bytes":
-            for key in between:
-                await client("SET", key, bytes(SLICE_BYTES // 2))
-        pause, writes = Reader._yield, [writer.atomic().delete("0/a").delete("0/h")]
+@in_world(shards=1, controllers=1)
+async def test_a_write_between_two_slices_of_a_frame_is_noticed(world, *, cause):
+    await spread(world)
+    client, writer = SimulatedProxy(world).connect(), world.clerk()
+    await client("MSET", "a", "old", "h", "old")
+    between, slice_pairs = ["b", "c"], 3 if cause == "pairs" else SLICE_PAIRS
+    if cause == "bytes":
+        for key in between:
+            await client("SET", key, bytes(SLICE_BYTES // 2))
+    pause, writes = Reader._yield, [writer.atomic().delete("0/a").delete("0/h")]
 
-        async def write_meanwhile(self, *arguments):
-            if writes and self._machine.loads[1].reads > reads_before[self._machine]:
-                await writes.pop().commit()
-            await pause(self, *arguments)
+    async def write_meanwhile(self, *arguments):
+        if writes and self._machine.loads[1].reads > reads_before[self._machine]:
+            await writes.pop().commit()
+        await pause(self, *arguments)
 
-        machines = [process.group.machine for process in world.of(1)]
-        reads_before = {machine: machine.loads[1].reads for machine in machines}
-        with mock.patch.object(Reader, "_yield", write_meanwhile):
-            if cause == "probes of two shards":
-                # Act as if each replica had just spent a slice on another frame.
-                for process in world.of(1):
-                    process.group._reads._reader._ran_full_slice = True
-                assert await client("EXISTS", "a", "h") == 0
-            else:
-                with (
-                    mock.patch("shardkv.wire.kv.frames.SLICE_PAIRS", slice_pairs),
-                    mock.patch(
-                        "shardkv.server.reads.operations.Budget", partial(Budget, slice_pairs=slice_pairs)
-                    ),
-                ):
-                    assert (await client("MGET", "a", *between, "h"))[::3] == [None, None]
-        assert not writes
-
-    scenario()
+    machines = [process.group.machine for process in world.of(1)]
+    reads_before = {machine: machine.loads[1].reads for machine in machines}
+    with mock.patch.object(Reader, "_yield", write_meanwhile):
+        if cause == "probes of two shards":
+            # Act as if each replica had just spent a slice on another frame.
+            for process in world.of(1):
+                process.group._reads._reader._ran_full_slice = True
+            assert await client("EXISTS", "a", "h") == 0
+        else:
+            with (
+                mock.patch("shardkv.wire.kv.frames.SLICE_PAIRS", slice_pairs),
+                mock.patch("shardkv.server.reads.operations.Budget", partial(Budget, slice_pairs=slice_pairs)),
+            ):
+                assert (await client("MGET", "a", *between, "h"))[::3] == [None, None]
+    assert not writes
 
 
 @pytest.mark.costly

@@ -171,29 +171,26 @@ def test_undo_takes_only_a_transaction_for_a_transaction(kind, outside):
 
 
 @pytest.mark.parametrize("later", [["INCR", "b"], ["MSET", "b", 2, "c", 2]], ids=lambda command: command[0])
-def test_a_period_that_begins_between_the_votes_has_the_later_writes_of_each_key(later):
-    @in_two_groups
-    async def scenario(world):
-        proxy, clerk = await start(world), world.clerk()
-        dispatcher = proxy.clerk._core.dispatcher
-        route = dispatcher.route
+@in_two_groups
+async def test_a_period_that_begins_between_the_votes_has_the_later_writes_of_each_key(world, *, later):
+    proxy, clerk = await start(world), world.clerk()
+    dispatcher = proxy.clerk._core.dispatcher
+    route = dispatcher.route
 
-        def delay_second_vote(operation, *arguments):
-            is_late = operation.kind in PREPARES and operation.key == b"0/z"
-            asyncio.get_running_loop().call_later(0.4 if is_late else 0, route, operation, *arguments)
+    def delay_second_vote(operation, *arguments):
+        is_late = operation.kind in PREPARES and operation.key == b"0/z"
+        asyncio.get_running_loop().call_later(0.4 if is_late else 0, route, operation, *arguments)
 
-        dispatcher.route = delay_second_vote
-        before, commits = await quiet_moment(world), record_commits(proxy)
-        await proxy.connect().pipeline([["GET", "a"], ["MSET", "b", 1, "z", 1], later, *[["GET", "b"]] * 8])
-        await asyncio.sleep(1)
-        assert len(commits) == 1
-        since = max([change.time async for change in clerk.history("0/", since=before)]).timestamp() - 0.01
-        changes = [change async for change in clerk.history("0/", since=since)]
-        assert [change.value for change in changes if change.key == b"0/b"] == [b"1", b"2"]
-        await clerk.undo("0/", since=since)
-        assert await proxy.connect()("MGET", *"bcz") == [None] * 3
-
-    scenario()
+    dispatcher.route = delay_second_vote
+    before, commits = await quiet_moment(world), record_commits(proxy)
+    await proxy.connect().pipeline([["GET", "a"], ["MSET", "b", 1, "z", 1], later, *[["GET", "b"]] * 8])
+    await asyncio.sleep(1)
+    assert len(commits) == 1
+    since = max([change.time async for change in clerk.history("0/", since=before)]).timestamp() - 0.01
+    changes = [change async for change in clerk.history("0/", since=since)]
+    assert [change.value for change in changes if change.key == b"0/b"] == [b"1", b"2"]
+    await clerk.undo("0/", since=since)
+    assert await proxy.connect()("MGET", *"bcz") == [None] * 3
 
 
 def test_groups_of_the_previous_level_take_pipelines_at_full_speed_until_they_rise():
@@ -231,18 +228,15 @@ async def test_a_denial_that_is_followed_by_a_conflict_does_not_make_the_proxy_m
 
 
 @pytest.mark.parametrize("read", [["GET", "z"], ["MGET", "b", "z"], ["TTL", "z"]], ids=" ".join)
-def test_a_pipeline_that_writes_one_group_and_reads_a_full_one_keeps_its_rate(read):
-    @in_two_groups
-    async def scenario(world):
-        client = (await start(world, retained=None)).connect()
-        await client("SET", "z", 1)
-        world.set_space(await world.leader(2), Space.FULL)
-        await asyncio.sleep(5)
-        began, replies = now(), await client.pipeline([["INCR", "b"], read] * 500)
-        assert replies[::2] == list(range(1, 501)) and set(map(kind_of, replies)) == {"OK"}
-        assert len(replies) / (now() - began) > 5_000
-
-    scenario()
+@in_two_groups
+async def test_a_pipeline_that_writes_one_group_and_reads_a_full_one_keeps_its_rate(world, *, read):
+    client = (await start(world, retained=None)).connect()
+    await client("SET", "z", 1)
+    world.set_space(await world.leader(2), Space.FULL)
+    await asyncio.sleep(5)
+    began, replies = now(), await client.pipeline([["INCR", "b"], read] * 500)
+    assert replies[::2] == list(range(1, 501)) and set(map(kind_of, replies)) == {"OK"}
+    assert len(replies) / (now() - began) > 5_000
 
 
 @in_two_groups
@@ -297,23 +291,22 @@ async def test_pipelines_that_each_read_the_group_that_the_other_writes_do_not_s
 
 
 @pytest.mark.parametrize("fault", ["down", "low"])
-def test_each_set_of_a_pipeline_has_its_own_result_and_no_later_commit_spans_the_failed_group(fault):
-    @in_two_groups
-    async def scenario(world):
-        proxy, victim = await start(world, retained=None), await world.leader(2)
-        if fault == "down":
-            await world.crash(victim)
-        else:
-            world.set_space(victim, Space.LOW)
-        await asyncio.sleep(5)
-        kinds = ["OK", "OK", "-UNAVAILABLE" if fault == "down" else "-OOM"] * 4
-        for _ in range(2):
-            commits = record_commits(proxy)
-            replies = await proxy.connect().pipeline([["SET", key, 1] for key in "bcz" * 4])
-            assert list(map(kind_of, replies)) == kinds
-        assert commits and all(len(proxy.clerk.groups_of(body.keys)) == 1 for body in commits)
-
-    scenario()
+@in_two_groups
+async def test_each_set_of_a_pipeline_has_its_own_result_and_no_later_commit_spans_the_failed_group(
+    world, *, fault
+):
+    proxy, victim = await start(world, retained=None), await world.leader(2)
+    if fault == "down":
+        await world.crash(victim)
+    else:
+        world.set_space(victim, Space.LOW)
+    await asyncio.sleep(5)
+    kinds = ["OK", "OK", "-UNAVAILABLE" if fault == "down" else "-OOM"] * 4
+    for _ in range(2):
+        commits = record_commits(proxy)
+        replies = await proxy.connect().pipeline([["SET", key, 1] for key in "bcz" * 4])
+        assert list(map(kind_of, replies)) == kinds
+    assert commits and all(len(proxy.clerk.groups_of(body.keys)) == 1 for body in commits)
 
 
 @in_two_groups

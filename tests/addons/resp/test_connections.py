@@ -20,6 +20,7 @@ from shardkv_ops.local.ports import free_port_base
 from tests.addons.resp.raw_client import RawClient, encode_commands
 from tests.check.sources import ROOT
 from tests.helpers.live_files import contents
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.environment.network import SimDialer
 from tests.sim.world import in_world
 
@@ -38,58 +39,51 @@ def test_an_inline_command_gets_a_reply_however_short_it_is(proxy):
 
 
 @pytest.mark.costly
-def test_a_connection_that_has_sent_nothing_outlives_the_default_login_deadline():
-    async def scenario():
-        proxy, loop = RedisProxy(["127.0.0.1:1"], 1.0), asyncio.get_running_loop()
-        await proxy._acceptor.open("127.0.0.1", 0)
-        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
-        while not proxy._acceptor.status().strangers:
-            await asyncio.sleep(0.01)
-        clock = loop.time
-        loop.time = lambda: clock() + 100 * acceptor.OPTIONS.login_timeout_seconds
-        await asyncio.sleep(2 * acceptor.OPTIONS.check_seconds)
-        writer.write(b"QUIT\n")
-        assert await reader.read() == b"+OK\r\n"
-        writer.close()
-        await proxy.close()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_connection_that_has_sent_nothing_outlives_the_default_login_deadline():
+    proxy, loop = RedisProxy(["127.0.0.1:1"], 1.0), asyncio.get_running_loop()
+    await proxy._acceptor.open("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
+    while not proxy._acceptor.status().strangers:
+        await asyncio.sleep(0.01)
+    clock = loop.time
+    loop.time = lambda: clock() + 100 * acceptor.OPTIONS.login_timeout_seconds
+    await asyncio.sleep(2 * acceptor.OPTIONS.check_seconds)
+    writer.write(b"QUIT\n")
+    assert await reader.read() == b"+OK\r\n"
+    writer.close()
+    await proxy.close()
 
 
-def test_a_connection_has_tcp_keepalive():
-    async def scenario():
-        proxy = RedisProxy(["127.0.0.1:1"], 1.0)
-        await proxy._acceptor.open("127.0.0.1", 0)
-        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
-        writer.write(b"CLIENT ID\n")
-        assert await reader.readline() == b":1\r\n"
-        (connection,) = proxy._connections
-        accepted = connection._transport.get_extra_info("socket")
-        assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        if hasattr(socket, "TCP_KEEPIDLE"):
-            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 120
-        writer.close()
-        await proxy.close()
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_connection_has_tcp_keepalive():
+    proxy = RedisProxy(["127.0.0.1:1"], 1.0)
+    await proxy._acceptor.open("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
+    writer.write(b"CLIENT ID\n")
+    assert await reader.readline() == b":1\r\n"
+    (connection,) = proxy._connections
+    accepted = connection._transport.get_extra_info("socket")
+    assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    if hasattr(socket, "TCP_KEEPIDLE"):
+        assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 120
+    writer.close()
+    await proxy.close()
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("timeout", [0.5, 4.0])
-def test_a_login_takes_at_most_the_timeout_while_the_controllers_are_down(timeout, monkeypatch):
-    @in_world(groups=(1,), replicas=1, controllers=1)
-    async def scenario(world):
-        world.kill(world.of(0)[0])
-        monkeypatch.setattr(
-            "shardkv_addons.proxy.server.TcpDialer", lambda **_: SimDialer(world.network, "proxy:1")
-        )
-        proxy, clock = RedisProxy(world.controllers, timeout), asyncio.get_running_loop().time
-        began = clock()
-        await proxy.log_in(b"ada", b"token")
-        assert clock() - began <= timeout + 0.1
-        await proxy.close()
-
-    scenario()
+@in_world(groups=(1,), replicas=1, controllers=1)
+async def test_a_login_takes_at_most_the_timeout_while_the_controllers_are_down(world, *, timeout, monkeypatch):
+    world.kill(world.of(0)[0])
+    monkeypatch.setattr(
+        "shardkv_addons.proxy.server.TcpDialer", lambda **_: SimDialer(world.network, "proxy:1")
+    )
+    proxy, clock = RedisProxy(world.controllers, timeout), asyncio.get_running_loop().time
+    began = clock()
+    await proxy.log_in(b"ada", b"token")
+    assert clock() - began <= timeout + 0.1
+    await proxy.close()
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from shardkv_addons.resp.lock_polls import (
 from shardkv_addons.resp.watch_turns import TURN_SECONDS, WatchTurns
 from tests.addons.resp.raw_client import encode_commands
 from tests.addons.resp.simulated import multi, now, start_proxy
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 
 pytestmark = pytest.mark.costly
@@ -105,25 +105,21 @@ async def test_a_turn_ends_with_unwatch_and_with_its_connection(world):
     assert await seconds_of(increment(last)) < PROMPT_SECONDS and not proxy.clerk.watch_lines
 
 
-def test_a_watch_that_is_repeated_after_a_failed_read_does_not_wait_for_its_own_turn():
-    async def scenario():
-        lines, turns = {}, WatchTurns()
+@in_virtual_time
+async def test_a_watch_that_is_repeated_after_a_failed_read_does_not_wait_for_its_own_turn():
+    lines, turns = {}, WatchTurns()
+    turns.on_exec([b"a"])
+    await turns.take(lines, [b"a"], 1.0)
+    assert await seconds_of(turns.take(lines, [b"a"], 1.0)) < PROMPT_SECONDS
+
+
+@in_virtual_time
+async def test_a_watch_that_has_given_up_leaves_its_line():
+    lines, holder, waiter = {}, WatchTurns(), WatchTurns()
+    for turns in holder, waiter:
         turns.on_exec([b"a"])
-        await turns.take(lines, [b"a"], 1.0)
-        assert await seconds_of(turns.take(lines, [b"a"], 1.0)) < PROMPT_SECONDS
-
-    run(scenario())
-
-
-def test_a_watch_that_has_given_up_leaves_its_line():
-    async def scenario():
-        lines, holder, waiter = {}, WatchTurns(), WatchTurns()
-        for turns in holder, waiter:
-            turns.on_exec([b"a"])
-            await turns.take(lines, [b"a"], TURN_SECONDS / 2)
-        assert holder.has_turn and not waiter.has_turn and not lines[b"a"].waiters
-
-    run(scenario())
+        await turns.take(lines, [b"a"], TURN_SECONDS / 2)
+    assert holder.has_turn and not waiter.has_turn and not lines[b"a"].waiters
 
 
 @in_world(**ONE_REPLICA)

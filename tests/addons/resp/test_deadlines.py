@@ -32,24 +32,21 @@ ADD = ["INCRBYFLOAT", "a", 1]
 
 
 @pytest.mark.parametrize("is_first_command", [False, True])
-def test_all_round_trips_and_attempts_of_a_command_share_one_timeout(is_first_command):
-    @in_world(groups=[1], **SMALL)
-    async def scenario(world):
-        proxy = await start_proxy(world)
-        client = proxy.connect()
+@in_world(groups=[1], **SMALL)
+async def test_all_round_trips_and_attempts_of_a_command_share_one_timeout(world, *, is_first_command):
+    proxy = await start_proxy(world)
+    client = proxy.connect()
 
-        async def lose(make, timeout):
-            await asyncio.sleep(min(0.3, timeout))
-            return Status.CAS_FAILED, b"0/a"
+    async def lose(make, timeout):
+        await asyncio.sleep(min(0.3, timeout))
+        return Status.CAS_FAILED, b"0/a"
 
-        intercept_commits(proxy, lose)
-        if not is_first_command:
-            await client("PING")
-        began = now()
-        assert kind_of(await client(*ADD)) == "-UNAVAILABLE"
-        assert 3.9 < now() - began < 4.15
-
-    scenario()
+    intercept_commits(proxy, lose)
+    if not is_first_command:
+        await client("PING")
+    began = now()
+    assert kind_of(await client(*ADD)) == "-UNAVAILABLE"
+    assert 3.9 < now() - began < 4.15
 
 
 @pytest.mark.parametrize("name", ["MGET", "EXISTS", "DEL"])
@@ -81,32 +78,29 @@ AT_DEAD_GROUP = {
 
 
 @pytest.mark.parametrize("name", cases(list(AT_DEAD_GROUP), fast=3))
-def test_timeouts_do_not_add_up_on_a_shared_connection(name):
-    @in_world(**SMALL)
-    async def scenario(world):
-        client = (await with_dead_group(world)).connect()
-        healthy = [["GET", "a"], ["INCR", "h"], ADD]
-        sent, results = [], []
+@in_world(**SMALL)
+async def test_timeouts_do_not_add_up_on_a_shared_connection(world, *, name):
+    client = (await with_dead_group(world)).connect()
+    healthy = [["GET", "a"], ["INCR", "h"], ADD]
+    sent, results = [], []
 
-        async def receive():
-            while True:
-                for reply in await client.read(1):
-                    sent_at, is_healthy = sent[len(results)]
-                    results.append((now() - sent_at, kind_of(reply) if is_healthy else "OK"))
+    async def receive():
+        while True:
+            for reply in await client.read(1):
+                sent_at, is_healthy = sent[len(results)]
+                results.append((now() - sent_at, kind_of(reply) if is_healthy else "OK"))
 
-        receiving = asyncio.create_task(receive())
-        for _ in range(60):
-            for commands in AT_DEAD_GROUP[name], healthy:
-                sent += [(now(), commands is healthy)] * len(commands)
-                client.connection.data_received(encode_commands(commands))
-            await asyncio.sleep(0.25)
-        await asyncio.sleep(9)
-        receiving.cancel()
-        assert len(results) == len(sent) and {kind for _, kind in results} == {"OK"}
-        # A range has a whole timeout for each page, once it has begun.
-        assert max(seconds for seconds, _ in results) < (8.2 if name == "KEYS" else 5.2)
-
-    scenario()
+    receiving = asyncio.create_task(receive())
+    for _ in range(60):
+        for commands in AT_DEAD_GROUP[name], healthy:
+            sent += [(now(), commands is healthy)] * len(commands)
+            client.connection.data_received(encode_commands(commands))
+        await asyncio.sleep(0.25)
+    await asyncio.sleep(9)
+    receiving.cancel()
+    assert len(results) == len(sent) and {kind for _, kind in results} == {"OK"}
+    # A range has a whole timeout for each page, once it has begun.
+    assert max(seconds for seconds, _ in results) < (8.2 if name == "KEYS" else 5.2)
 
 
 @in_world(**SMALL)
@@ -198,30 +192,27 @@ async def test_a_quick_refusal_does_not_shorten_the_timeouts_behind_it(world):
         ("abort", 0, b"0"),
     ],
 )
-def test_commands_run_without_a_transport_after_a_clean_close(end, closes_after, value):
-    @in_world(groups=[1], **SMALL)
-    async def scenario(world):
-        proxy = await start_proxy(world)
-        client, connected = proxy.connect(), proxy.statistics.connected_clients
-        slow_down(proxy, 0.5)
-        client.connection.data_received(encode_commands([["GET", "a"], ADD, *multi(ADD), ["INCR", "a"]]))
-        await asyncio.sleep(closes_after)
-        match end:
-            case "EOF":  # The first reply to the closed socket then causes a reset.
-                client.connection.eof_received()
-            case "unread replies":
-                client.connection.pause_writing()
-            case "eviction":
-                client.inbound.close_reason = "evicted"
-            case "abort":
-                client.abort = lambda: None
-                client.connection.abort()
-        client.connection.connection_lost(ConnectionResetError() if end in ("EOF", "reset") else None)
-        await asyncio.sleep(5)
-        assert proxy.statistics.connected_clients == connected - 1
-        assert await proxy.connect()("GET", "a") == value
-
-    scenario()
+@in_world(groups=[1], **SMALL)
+async def test_commands_run_without_a_transport_after_a_clean_close(world, *, end, closes_after, value):
+    proxy = await start_proxy(world)
+    client, connected = proxy.connect(), proxy.statistics.connected_clients
+    slow_down(proxy, 0.5)
+    client.connection.data_received(encode_commands([["GET", "a"], ADD, *multi(ADD), ["INCR", "a"]]))
+    await asyncio.sleep(closes_after)
+    match end:
+        case "EOF":  # The first reply to the closed socket then causes a reset.
+            client.connection.eof_received()
+        case "unread replies":
+            client.connection.pause_writing()
+        case "eviction":
+            client.inbound.close_reason = "evicted"
+        case "abort":
+            client.abort = lambda: None
+            client.connection.abort()
+    client.connection.connection_lost(ConnectionResetError() if end in ("EOF", "reset") else None)
+    await asyncio.sleep(5)
+    assert proxy.statistics.connected_clients == connected - 1
+    assert await proxy.connect()("GET", "a") == value
 
 
 def test_a_pause_in_reading_does_not_make_a_half_close_look_like_giving_up(monkeypatch):

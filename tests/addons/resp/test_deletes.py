@@ -83,16 +83,15 @@ async def delete_each(client, keys):
 
 @pytest.mark.usefixtures("few_deletes")
 @pytest.mark.parametrize("last", ["c", "z"])
-def test_a_large_transaction_counts_each_deleted_key_once_and_has_no_event_for_an_absent_one(last):
-    @in_two_groups
-    async def scenario(world):
-        client = (await start_with_keys(world))[0].connect()
-        await client.pipeline([["SET", key, 1, "EX", 1000] for key in [*MANY[::2], last]])
-        replies, events = await watched(world, delete_each(client, [*MANY, last, last]))
-        assert replies == [1, 0] * 150 + [1, 0]
-        assert events == {f"0/{key}".encode(): [None] for key in [*MANY[::2], last]}
-
-    scenario()
+@in_two_groups
+async def test_a_large_transaction_counts_each_deleted_key_once_and_has_no_event_for_an_absent_one(
+    world, *, last
+):
+    client = (await start_with_keys(world))[0].connect()
+    await client.pipeline([["SET", key, 1, "EX", 1000] for key in [*MANY[::2], last]])
+    replies, events = await watched(world, delete_each(client, [*MANY, last, last]))
+    assert replies == [1, 0] * 150 + [1, 0]
+    assert events == {f"0/{key}".encode(): [None] for key in [*MANY[::2], last]}
 
 
 @pytest.mark.usefixtures("few_deletes")

@@ -148,20 +148,17 @@ async def test_commands_that_only_read_a_common_key_do_not_wait_for_each_other(w
 
 
 @pytest.mark.parametrize("name", ["COPY", "once"])
-def test_a_copy_or_a_deduplicated_transaction_does_not_wait_at_a_key_that_it_only_reads(name):
+@in_world(**ONE_GROUP, replicas=1)
+async def test_a_copy_or_a_deduplicated_transaction_does_not_wait_at_a_key_that_it_only_reads(world, *, name):
     def request(number):
         if name == "COPY":
             return [["COPY", "a", f"own{number}"]]
         return multi(["ECHO", f"once:{number}"], ["GET", "a"], ["INCR", f"own{number}"])
 
-    @in_world(**ONE_GROUP, replicas=1)
-    async def scenario(world):
-        proxy = await start_proxy(world)
-        commits = record_commits(proxy)
-        assert set(map(kind_of, await at_once(proxy, map(request, range(5))))) == {"OK"}
-        assert len(commits) == 5
-
-    scenario()
+    proxy = await start_proxy(world)
+    commits = record_commits(proxy)
+    assert set(map(kind_of, await at_once(proxy, map(request, range(5))))) == {"OK"}
+    assert len(commits) == 5
 
 
 @in_world(**ONE_GROUP, replicas=1)
@@ -200,20 +197,17 @@ async def test_a_command_that_arrives_during_a_read_does_not_get_its_stale_resul
 
 
 @pytest.mark.parametrize("size", [1, KEPT_WORK_BYTES])
-def test_a_transaction_is_parsed_once_unless_it_is_large_and_its_replies_share_a_packet(size):
-    @in_world(**ONE_GROUP, replicas=1)
-    async def scenario(world):
-        client = (await start_proxy(world)).connect()
-        await client("PING")
-        with (
-            mock.patch("shardkv_addons.resp.multi.work_of", wraps=work_of) as build,
-            mock.patch.object(client, "write", wraps=client.write) as write,
-        ):
-            replies = await client.pipeline(multi(["INCR", "a"], ["SET", "b", bytes(size)], ["INCR", "a"]))
-        assert replies[-1] == [1, "+OK", 2]
-        assert (build.call_count, write.call_count) == (3 if size == 1 else 5, 1)
-
-    scenario()
+@in_world(**ONE_GROUP, replicas=1)
+async def test_a_transaction_is_parsed_once_unless_it_is_large_and_its_replies_share_a_packet(world, *, size):
+    client = (await start_proxy(world)).connect()
+    await client("PING")
+    with (
+        mock.patch("shardkv_addons.resp.multi.work_of", wraps=work_of) as build,
+        mock.patch.object(client, "write", wraps=client.write) as write,
+    ):
+        replies = await client.pipeline(multi(["INCR", "a"], ["SET", "b", bytes(size)], ["INCR", "a"]))
+    assert replies[-1] == [1, "+OK", 2]
+    assert (build.call_count, write.call_count) == (3 if size == 1 else 5, 1)
 
 
 # ---- One command does not fail the others
@@ -230,15 +224,12 @@ def test_a_transaction_is_parsed_once_unless_it_is_large_and_its_replies_share_a
     ],
     ids=["argument", "value", "large value", "long key", "large transaction"],
 )
-def test_an_error_undoes_only_its_own_command(commands, kind):
-    @in_world(**ONE_GROUP, replicas=1)
-    async def scenario(world):
-        proxy = await start_proxy(world)
-        replies = await at_once(proxy, [ADD, ADD, commands, ADD])
-        assert list(map(kind_of, replies)) == ["OK", "OK", kind, "OK"]
-        assert await proxy.connect().pipeline([["GET", "a"], ["TTL", "a"], ["DBSIZE"]]) == [b"3", -1, 1]
-
-    scenario()
+@in_world(**ONE_GROUP, replicas=1)
+async def test_an_error_undoes_only_its_own_command(world, *, commands, kind):
+    proxy = await start_proxy(world)
+    replies = await at_once(proxy, [ADD, ADD, commands, ADD])
+    assert list(map(kind_of, replies)) == ["OK", "OK", kind, "OK"]
+    assert await proxy.connect().pipeline([["GET", "a"], ["TTL", "a"], ["DBSIZE"]]) == [b"3", -1, 1]
 
 
 def test_a_transaction_takes_no_further_command_once_it_is_large(monkeypatch):
@@ -306,38 +297,32 @@ async def test_the_waiting_commands_of_a_closed_clerk_fail_at_once(world):
         (READER, [ADD, [["PERSIST", "a"]], ADD, [["PERSIST", "a"]]], "-NOAUTH OK -NOAUTH OK"),
     ],
 )
-def test_a_forbidden_command_fails_no_other(user, requests, kinds):
-    @in_world(groups=[], shards=1, controllers=1, replicas=1)
-    async def scenario(world):
-        await world.join(1)
-        await world.settle()
-        world.entrance = Entrance(access_control(True))
-        await world.restart(await world.leader(1))
-        proxy = SimulatedProxy(world)
-        proxy.clerk, _ = clerk_for(world, user, "proxy:1", 4.0, type(proxy.clerk))
-        assert await proxy.connect()("GET", "a") is None
-        assert list(map(kind_of, await at_once(proxy, requests))) == kinds.split()
-
-    scenario()
+@in_world(groups=[], shards=1, controllers=1, replicas=1)
+async def test_a_forbidden_command_fails_no_other(world, *, user, requests, kinds):
+    await world.join(1)
+    await world.settle()
+    world.entrance = Entrance(access_control(True))
+    await world.restart(await world.leader(1))
+    proxy = SimulatedProxy(world)
+    proxy.clerk, _ = clerk_for(world, user, "proxy:1", 4.0, type(proxy.clerk))
+    assert await proxy.connect()("GET", "a") is None
+    assert list(map(kind_of, await at_once(proxy, requests))) == kinds.split()
 
 
 @pytest.mark.parametrize(
     "needs_dead_group", [multi(*ADD, ["GET", "z"]), multi(*ADD, ["SET", "z", 1]), [["RENAME", "a", "z"]]]
 )
-def test_a_dead_group_delays_only_the_commands_that_need_it(needs_dead_group):
-    @in_world(shards=1, controllers=1)
-    async def scenario(world):
-        await spread(world)
-        proxy = await start_proxy(world)
-        await lose_majority(world, proxy, 2)
-        began, doomed = now(), asyncio.ensure_future(at_once(proxy, [needs_dead_group] * 3))
-        while not doomed.done():
-            assert await rate_of(proxy, ADD, 3, 1) > 3 / 0.1
-            await asyncio.sleep(0.2)
-        assert list(map(kind_of, await doomed)) == ["-UNAVAILABLE"] * 3
-        assert now() - began < 4.4
-
-    scenario()
+@in_world(shards=1, controllers=1)
+async def test_a_dead_group_delays_only_the_commands_that_need_it(world, *, needs_dead_group):
+    await spread(world)
+    proxy = await start_proxy(world)
+    await lose_majority(world, proxy, 2)
+    began, doomed = now(), asyncio.ensure_future(at_once(proxy, [needs_dead_group] * 3))
+    while not doomed.done():
+        assert await rate_of(proxy, ADD, 3, 1) > 3 / 0.1
+        await asyncio.sleep(0.2)
+    assert list(map(kind_of, await doomed)) == ["-UNAVAILABLE"] * 3
+    assert now() - began < 4.4
 
 
 @in_world(**TWO_GROUPS)
@@ -404,28 +389,26 @@ async def test_an_unknown_outcome_is_unknown_for_all_and_is_not_repeated(world):
 @pytest.mark.parametrize(
     ("slow_step", "kind", "value"), [("_send", "-UNKNOWN", b"3"), ("_read_entries", "-UNAVAILABLE", b"2")]
 )
-def test_a_command_ends_at_its_own_deadline_while_the_transaction_goes_on(slow_step, kind, value):
+@in_world(**ONE_GROUP, replicas=1)
+async def test_a_command_ends_at_its_own_deadline_while_the_transaction_goes_on(
+    world, *, slow_step, kind, value
+):
     """The lone command takes 0.4 s. The shared transaction then ends after the second command's deadline."""
+    proxy = await start_proxy(world)
+    step, delays = getattr(proxy.clerk, slow_step), [0.4, 3.7]
 
-    @in_world(**ONE_GROUP, replicas=1)
-    async def scenario(world):
-        proxy = await start_proxy(world)
-        step, delays = getattr(proxy.clerk, slow_step), [0.4, 3.7]
+    async def slow(first, *arguments):
+        result = await step(first, *arguments)
+        await asyncio.sleep(delays.pop(0) if delays and first else 0)
+        return result
 
-        async def slow(first, *arguments):
-            result = await step(first, *arguments)
-            await asyncio.sleep(delays.pop(0) if delays and first else 0)
-            return result
-
-        setattr(proxy.clerk, slow_step, slow)
-        began, early = now(), asyncio.ensure_future(at_once(proxy, [ADD] * 2))
-        await asyncio.sleep(0.3)
-        late = asyncio.ensure_future(proxy.connect().pipeline(ADD))
-        assert list(map(kind_of, await early)) == ["OK", kind]
-        assert now() - began == pytest.approx(4.0, abs=0.01)
-        assert await late == [value]
-
-    scenario()
+    setattr(proxy.clerk, slow_step, slow)
+    began, early = now(), asyncio.ensure_future(at_once(proxy, [ADD] * 2))
+    await asyncio.sleep(0.3)
+    late = asyncio.ensure_future(proxy.connect().pipeline(ADD))
+    assert list(map(kind_of, await early)) == ["OK", kind]
+    assert now() - began == pytest.approx(4.0, abs=0.01)
+    assert await late == [value]
 
 
 @in_world(**ONE_GROUP, replicas=1)
@@ -454,34 +437,30 @@ async def test_a_command_that_ends_while_a_later_one_reads_is_not_committed(worl
 
 @pytest.mark.parametrize(("closes_after", "value"), [(0.2, b"103"), (0.3, b"102")])
 @pytest.mark.parametrize("conflicting_commit", [1, 2], ids=["alone", "shared"])
-def test_a_conflict_ends_the_command_of_a_client_that_has_given_up(closes_after, value, conflicting_commit):
+@in_world(**ONE_GROUP, replicas=1)
+async def test_a_conflict_ends_the_command_of_a_client_that_has_given_up(
+    world, *, closes_after, value, conflicting_commit
+):
     """The third client stays. The others close their connections during the attempt that has a conflict."""
+    proxy = await start_proxy(world)
+    commits = record_commits(proxy)
+    send = proxy.clerk._send
 
-    @in_world(**ONE_GROUP, replicas=1)
-    async def scenario(world):
-        proxy = await start_proxy(world)
-        commits = record_commits(proxy)
-        send = proxy.clerk._send
+    async def conflict_once(make, timeout):
+        if len(commits) + 1 == conflicting_commit:
+            await asyncio.sleep(0.4)
+            await world.clerk().incr("0/a", 100)
+        return await send(make, timeout)
 
-        async def conflict_once(make, timeout):
-            if len(commits) + 1 == conflicting_commit:
-                await asyncio.sleep(0.4)
-                await world.clerk().incr("0/a", 100)
-            return await send(make, timeout)
-
-        intercept_commits(proxy, conflict_once)
-        clients = [proxy.connect() for _ in range(3)]
-        for client in clients:
-            client.connection.data_received(encode_commands(ADD))
-        await asyncio.sleep(closes_after)
-        clients[0].connection.eof_received()
-        clients[1].connection.eof_received()
-        await asyncio.sleep(2)
-        assert (
-            await proxy.connect()("GET", "a") == value
-        )  # The one that has had no conflict runs in either case.
-
-    scenario()
+    intercept_commits(proxy, conflict_once)
+    clients = [proxy.connect() for _ in range(3)]
+    for client in clients:
+        client.connection.data_received(encode_commands(ADD))
+    await asyncio.sleep(closes_after)
+    clients[0].connection.eof_received()
+    clients[1].connection.eof_received()
+    await asyncio.sleep(2)
+    assert await proxy.connect()("GET", "a") == value  # The one that has had no conflict runs in either case.
 
 
 @in_world(**ONE_GROUP, replicas=1)

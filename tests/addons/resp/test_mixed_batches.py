@@ -50,16 +50,13 @@ async def connect(world):
 
 @pytest.mark.parametrize("letters", cases(["bz", "b"], fast=1))
 @pytest.mark.parametrize("mix", MIXES)
-def test_one_connection_gets_10000_mixed_commands_a_second(mix, letters):
-    @in_two_groups
-    async def scenario(world):
-        _, client = await connect(world)
-        parts = [MIXES[mix](f"{letters[number % len(letters)]}{number}") for number in range(600)]
-        commands, began = [command for part, _ in parts for command in part], now()
-        assert await client.pipeline(commands) == [reply for _, replies in parts for reply in replies]
-        assert len(commands) / (now() - began) > 10_000
-
-    scenario()
+@in_two_groups
+async def test_one_connection_gets_10000_mixed_commands_a_second(world, *, mix, letters):
+    _, client = await connect(world)
+    parts = [MIXES[mix](f"{letters[number % len(letters)]}{number}") for number in range(600)]
+    commands, began = [command for part, _ in parts for command in part], now()
+    assert await client.pipeline(commands) == [reply for _, replies in parts for reply in replies]
+    assert len(commands) / (now() - began) > 10_000
 
 
 @in_two_groups
@@ -73,18 +70,15 @@ async def test_an_error_undoes_only_its_own_command_or_transaction(world):
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-def test_a_watch_protects_the_first_transaction_of_a_long_pipeline_and_no_other(is_changed):
-    @in_two_groups
-    async def scenario(world):
-        proxy, client = await connect(world)
-        await client("WATCH", "h")
-        if is_changed:
-            await proxy.connect()("SET", "h", 1)
-        replies = await client.pipeline([*[["GET", "a"], ["INCR", "b"]] * 5, *multi(["INCR", "a"]) * 10])
-        counts = [[number] for number in range(1, 11)]
-        assert replies[12::3] == (["*-1", *counts[:-1]] if is_changed else counts)
-
-    scenario()
+@in_two_groups
+async def test_a_watch_protects_the_first_transaction_of_a_long_pipeline_and_no_other(world, *, is_changed):
+    proxy, client = await connect(world)
+    await client("WATCH", "h")
+    if is_changed:
+        await proxy.connect()("SET", "h", 1)
+    replies = await client.pipeline([*[["GET", "a"], ["INCR", "b"]] * 5, *multi(["INCR", "a"]) * 10])
+    counts = [[number] for number in range(1, 11)]
+    assert replies[12::3] == (["*-1", *counts[:-1]] if is_changed else counts)
 
 
 @in_two_groups
@@ -140,28 +134,25 @@ async def test_a_batch_with_an_unknown_outcome_is_not_repeated(world):
 
 
 @pytest.mark.parametrize("pairs", [5, 200], ids=["short", "long"])
-def test_pipelines_of_several_proxies_count_exactly_on_a_hot_key_and_never_fail(pairs):
-    @in_two_groups
-    async def scenario(world):
-        await spread(world)
-        proxies, counts = [await start_proxy(world) for _ in range(3)], []
+@in_two_groups
+async def test_pipelines_of_several_proxies_count_exactly_on_a_hot_key_and_never_fail(world, *, pairs):
+    await spread(world)
+    proxies, counts = [await start_proxy(world) for _ in range(3)], []
 
-        async def count_once():
-            counts.append(await proxies[2].connect()("INCR", "a"))
+    async def count_once():
+        counts.append(await proxies[2].connect()("INCR", "a"))
 
-        async def repeat(client):
-            await client("PING")
-            for _ in range(3):
-                replies = await client.pipeline([["INCR", "a"], ["EXPIRE", "a", 3600, "NX"]] * pairs)
-                assert replies[::2] == sorted(replies[::2]) and set(replies[1::2]) <= {0, 1}
-                counts.extend(replies[::2])
+    async def repeat(client):
+        await client("PING")
+        for _ in range(3):
+            replies = await client.pipeline([["INCR", "a"], ["EXPIRE", "a", 3600, "NX"]] * pairs)
+            assert replies[::2] == sorted(replies[::2]) and set(replies[1::2]) <= {0, 1}
+            counts.extend(replies[::2])
 
-        began = now()
-        await alongside([count_once], asyncio.gather(*(repeat(each.connect()) for each in proxies[:2] * 2)))
-        assert sorted(counts) == list(range(1, len(counts) + 1))
-        assert pairs < mixed_batch.MIN_UNITS_FOR_TURN or 4 * 3 * 2 * pairs / (now() - began) > 10_000
-
-    scenario()
+    began = now()
+    await alongside([count_once], asyncio.gather(*(repeat(each.connect()) for each in proxies[:2] * 2)))
+    assert sorted(counts) == list(range(1, len(counts) + 1))
+    assert pairs < mixed_batch.MIN_UNITS_FOR_TURN or 4 * 3 * 2 * pairs / (now() - began) > 10_000
 
 
 @in_two_groups

@@ -18,21 +18,18 @@ async def execute(client, *commands):
 
 
 @pytest.mark.parametrize("is_watching", [False, True])
-def test_an_id_is_refused_for_other_commands(is_watching):
-    @in_one_group
-    async def scenario(world):
-        proxy = await start_proxy(world)
-        assert await execute(proxy.connect(), SET) == [b"once:17", "+OK"]
-        others = [["SET", "sent", "yes", "NX"]], [["SET", "paid", "YES", "NX"]], [SET[:3]], [SET, SET], []
-        for commands in *others, [["set", "paid", "yes", "nx"]]:
-            client = proxy.connect()
-            if is_watching:
-                await client.pipeline([["WATCH", "a"], ["INCR", "a"]])
-            reply = await execute(client, *commands)
-            assert REUSED_ID.removeprefix("ERR ") in reply if commands in others else reply[1] == "+OK"
-        assert await client("KEYS", "*") == [b"a", b"paid"] and await client("GET", "paid") == b"yes"
-
-    scenario()
+@in_one_group
+async def test_an_id_is_refused_for_other_commands(world, *, is_watching):
+    proxy = await start_proxy(world)
+    assert await execute(proxy.connect(), SET) == [b"once:17", "+OK"]
+    others = [["SET", "sent", "yes", "NX"]], [["SET", "paid", "YES", "NX"]], [SET[:3]], [SET, SET], []
+    for commands in *others, [["set", "paid", "yes", "nx"]]:
+        client = proxy.connect()
+        if is_watching:
+            await client.pipeline([["WATCH", "a"], ["INCR", "a"]])
+        reply = await execute(client, *commands)
+        assert REUSED_ID.removeprefix("ERR ") in reply if commands in others else reply[1] == "+OK"
+    assert await client("KEYS", "*") == [b"a", b"paid"] and await client("GET", "paid") == b"yes"
 
 
 @in_one_group

@@ -79,23 +79,20 @@ def test_pipelines_take_effect_in_order(write, read):
         ("TTL a; GET z", [-1, b"3"]),
     ],
 )
-def test_nothing_overtakes_a_command_whose_group_is_down(commands, replies):
-    @in_world(shards=1, controllers=1, replicas=1)
-    async def scenario(world):
-        await spread(world)
-        client, other = SimulatedProxy(world).connect(), world.clerk()
-        await client.pipeline([["SET", "a", 1], ["SET", "z", 1]])
-        await asyncio.sleep(1)
-        await world.crash(await world.leader(1))
-        sent = asyncio.ensure_future(client.pipeline([command.split() for command in commands.split(";")]))
-        await asyncio.sleep(3)
-        assert await other.get("0/z", consistency="stale") == b"1"
-        if commands.endswith("GET z"):
-            await other.put("0/z", "3")
-        await world.start_all()
-        assert await sent == replies
-
-    scenario()
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_nothing_overtakes_a_command_whose_group_is_down(world, *, commands, replies):
+    await spread(world)
+    client, other = SimulatedProxy(world).connect(), world.clerk()
+    await client.pipeline([["SET", "a", 1], ["SET", "z", 1]])
+    await asyncio.sleep(1)
+    await world.crash(await world.leader(1))
+    sent = asyncio.ensure_future(client.pipeline([command.split() for command in commands.split(";")]))
+    await asyncio.sleep(3)
+    assert await other.get("0/z", consistency="stale") == b"1"
+    if commands.endswith("GET z"):
+        await other.put("0/z", "3")
+    await world.start_all()
+    assert await sent == replies
 
 
 @pytest.mark.parametrize(
@@ -106,23 +103,20 @@ def test_nothing_overtakes_a_command_whose_group_is_down(commands, replies):
         ("MULTI; INCR a; EXEC; MULTI; DEL z; EXEC", "+OK +QUEUED -UNKNOWN +OK -UNAVAILABLE -EXECABORT"),
     ],
 )
-def test_nothing_in_a_pipeline_overtakes_a_write_whose_outcome_is_unknown(commands, replies):
-    @in_world(shards=1, controllers=1)
-    async def scenario(world):
-        await spread(world)
-        proxy = SimulatedProxy(world)
-        client = proxy.connect()
-        assert await client.pipeline([["INCR", "a"], ["INCR", "z"]]) == [1, 1]
-        await asyncio.sleep(1)
-        leader = await world.leader(1)
-        for follower in [each for each in world.processes.values() if each.gid == 1 and each is not leader]:
-            await world.crash(follower)
-        proxy.clerk.timeout = 0.2  # The leader accepts the write, but cannot commit it.
-        found = await client.pipeline([command.split() for command in commands.split(";")])
-        assert [str(reply).split()[0] for reply in found] == replies.split()
-        assert await client("GET", "z") == b"1"
-
-    scenario()
+@in_world(shards=1, controllers=1)
+async def test_nothing_in_a_pipeline_overtakes_a_write_whose_outcome_is_unknown(world, *, commands, replies):
+    await spread(world)
+    proxy = SimulatedProxy(world)
+    client = proxy.connect()
+    assert await client.pipeline([["INCR", "a"], ["INCR", "z"]]) == [1, 1]
+    await asyncio.sleep(1)
+    leader = await world.leader(1)
+    for follower in [each for each in world.processes.values() if each.gid == 1 and each is not leader]:
+        await world.crash(follower)
+    proxy.clerk.timeout = 0.2  # The leader accepts the write, but cannot commit it.
+    found = await client.pipeline([command.split() for command in commands.split(";")])
+    assert [str(reply).split()[0] for reply in found] == replies.split()
+    assert await client("GET", "z") == b"1"
 
 
 @in_world(shards=1)
@@ -142,40 +136,37 @@ async def test_a_write_is_visible_before_the_lock_behind_it_is_released(world):
 
 
 @pytest.mark.parametrize("seconds", cases([1, 4], fast=1))
-def test_del_is_atomic_across_groups(seconds: int) -> None:
-    @in_world(shards=1)
-    async def scenario(world):
-        await spread(world)
-        writer, reader, seen = SimulatedProxy(world).connect(), SimulatedProxy(world).connect(), set()
-        values = itertools.count()
+@in_world(shards=1)
+async def test_del_is_atomic_across_groups(world, *, seconds: int) -> None:
+    await spread(world)
+    writer, reader, seen = SimulatedProxy(world).connect(), SimulatedProxy(world).connect(), set()
+    values = itertools.count()
 
-        async def write():
-            value = next(values)
-            assert await writer.pipeline([["MSET", "a", value, "z", value], ["DEL", "a", "z", "a"]]) == [
-                "+OK",
-                2,
-            ]
+    async def write():
+        value = next(values)
+        assert await writer.pipeline([["MSET", "a", value, "z", value], ["DEL", "a", "z", "a"]]) == [
+            "+OK",
+            2,
+        ]
 
-        async def read():
-            before, other, after = await reader.pipeline([["GET", "a"], ["GET", "z"], ["GET", "a"]])
-            if before is not None and before == after:
-                assert other == before
-            before, other, after = await reader.pipeline([["GET", "z"], ["GET", "a"], ["GET", "z"]])
-            if before is not None and before == after:
-                assert other == before
-            seen.add(before)
+    async def read():
+        before, other, after = await reader.pipeline([["GET", "a"], ["GET", "z"], ["GET", "a"]])
+        if before is not None and before == after:
+            assert other == before
+        before, other, after = await reader.pipeline([["GET", "z"], ["GET", "a"], ["GET", "z"]])
+        if before is not None and before == after:
+            assert other == before
+        seen.add(before)
 
-        async def until_enough_seen():
-            """It is a matter of chance how often a read falls between the two writes."""
-            await asyncio.sleep(seconds)
-            async with asyncio.timeout(seconds):
-                while len(seen) <= 5:
-                    await asyncio.sleep(0.05)
+    async def until_enough_seen():
+        """It is a matter of chance how often a read falls between the two writes."""
+        await asyncio.sleep(seconds)
+        async with asyncio.timeout(seconds):
+            while len(seen) <= 5:
+                await asyncio.sleep(0.05)
 
-        await alongside([write, read], until_enough_seen())
-        assert None in seen and len(seen) > 5
-
-    scenario()
+    await alongside([write, read], until_enough_seen())
+    assert None in seen and len(seen) > 5
 
 
 @in_world(shards=1)
@@ -230,18 +221,15 @@ def test_a_transaction_is_not_starved_by_its_proxy_if_the_servers_give_no_reserv
     "command",
     cases([["SET", "a", "x", "XX", "KEEPTTL"], ["SETRANGE", "a", 0, 7], ["INCRBYFLOAT", "a", 0.5]], fast=1),
 )
-def test_rewriting_a_value_does_not_move_its_deadline(command):
-    @in_world(groups=[1], shards=1)
-    async def scenario(world):
-        client, clock = SimulatedProxy(world).connect(), asyncio.get_running_loop().time
-        await client("SET", "a", 1, "PX", 1500)
-        began = clock()
-        while await client("PTTL", "a") >= 0:
-            assert clock() - began < 1.7
-            await client(*command)
-        assert clock() - began > 1.4
-
-    scenario()
+@in_world(groups=[1], shards=1)
+async def test_rewriting_a_value_does_not_move_its_deadline(world, *, command):
+    client, clock = SimulatedProxy(world).connect(), asyncio.get_running_loop().time
+    await client("SET", "a", 1, "PX", 1500)
+    began = clock()
+    while await client("PTTL", "a") >= 0:
+        assert clock() - began < 1.7
+        await client(*command)
+    assert clock() - began > 1.4
 
 
 @in_world(groups=[1], shards=1)
@@ -354,17 +342,14 @@ def test_a_del_that_fails_after_its_first_piece_does_not_claim_that_nothing_was_
     scenario()
 
 
-def test_the_consecutive_writes_of_a_pipeline_have_their_own_results_if_one_group_is_down():
-    @in_world(shards=1, controllers=1, replicas=1)
-    async def scenario(world):
-        await spread(world)
-        client = SimulatedProxy(world).connect()
-        await client.pipeline([["SET", "a", 1], ["SET", "z", 1]])
-        await asyncio.sleep(1)
-        await world.crash(await world.leader(1))
-        assert await client.pipeline([["SET", "z", 2]]) == ["+OK"]
-        replies = await client.pipeline([["SET", "z", 3], ["SET", "a", 3]])
-        assert [reply.split()[0] for reply in replies] == ["+OK", "-UNAVAILABLE"]
-        await world.start_all()
-
-    scenario()
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_the_consecutive_writes_of_a_pipeline_have_their_own_results_if_one_group_is_down(world):
+    await spread(world)
+    client = SimulatedProxy(world).connect()
+    await client.pipeline([["SET", "a", 1], ["SET", "z", 1]])
+    await asyncio.sleep(1)
+    await world.crash(await world.leader(1))
+    assert await client.pipeline([["SET", "z", 2]]) == ["+OK"]
+    replies = await client.pipeline([["SET", "z", 3], ["SET", "a", 3]])
+    assert [reply.split()[0] for reply in replies] == ["+OK", "-UNAVAILABLE"]
+    await world.start_all()

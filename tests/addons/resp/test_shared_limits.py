@@ -68,25 +68,22 @@ def test_commands_share_the_reads_of_many_large_values_if_there_is_room(held_by_
 
 
 @pytest.mark.parametrize("counters", [1, 20], ids=["shared", "alone"])
-def test_a_transaction_whose_reply_does_not_fit_into_the_buffers_does_nothing(counters):
-    @in_one_group
-    async def scenario(world):
-        proxy, size = await start_proxy(world), 100_000
-        await proxy.connect()("SET", "page", bytes(size))
-        clients = [proxy.connect() for _ in range(20)]
-        clients[0].limit_memory(connection.SPARE_BYTES // 2 + 5 * size + size // 2)
-        for number, client in enumerate(clients):
-            client.get_write_buffer_size = lambda client=client: len(client._received)  # It does not read.
-            commands = multi(["INCR", f"hits{number % counters}"], ["GET", "page"])
-            client.connection.data_received(encode_commands(commands))
-        await asyncio.sleep(1)
-        replies = [(await client.read(4))[-1] for client in clients]
-        assert sum(isinstance(reply, list) for reply in replies) == 5
-        assert sum("nothing was done" in reply for reply in replies) == 15
-        counts = await proxy.connect()("MGET", *(f"hits{number}" for number in range(counters)))
-        assert sum(int(each or 0) for each in counts) == 5
-
-    scenario()
+@in_one_group
+async def test_a_transaction_whose_reply_does_not_fit_into_the_buffers_does_nothing(world, *, counters):
+    proxy, size = await start_proxy(world), 100_000
+    await proxy.connect()("SET", "page", bytes(size))
+    clients = [proxy.connect() for _ in range(20)]
+    clients[0].limit_memory(connection.SPARE_BYTES // 2 + 5 * size + size // 2)
+    for number, client in enumerate(clients):
+        client.get_write_buffer_size = lambda client=client: len(client._received)  # It does not read.
+        commands = multi(["INCR", f"hits{number % counters}"], ["GET", "page"])
+        client.connection.data_received(encode_commands(commands))
+    await asyncio.sleep(1)
+    replies = [(await client.read(4))[-1] for client in clients]
+    assert sum(isinstance(reply, list) for reply in replies) == 5
+    assert sum("nothing was done" in reply for reply in replies) == 15
+    counts = await proxy.connect()("MGET", *(f"hits{number}" for number in range(counters)))
+    assert sum(int(each or 0) for each in counts) == 5
 
 
 # ---- Blocked commands
@@ -118,20 +115,19 @@ async def lock_for_reading(world, keys):
     ],
     ids=["optimistic", "blind", "two-phase"],
 )
-def test_a_command_that_writes_a_key_which_is_locked_for_reading_fails_no_other(blocked, position):
-    @in_world(shards=1, controllers=1)
-    async def scenario(world):
-        await spread(world)
-        proxy = await start_proxy(world)
-        await lock_for_reading(world, ["b"])
-        requests = [multi(ADD, ["INCR", f"d{number}"]) for number in range(20)]
-        requests.insert(position, blocked)
-        kinds = list(map(kind_of, await at_once(proxy, requests)))
-        assert kinds.pop(position) == "-UNAVAILABLE" and kinds == ["OK"] * 20
-        assert await proxy.connect()("GET", "a") == b"20"
-        await world.start_all()
-
-    scenario()
+@in_world(shards=1, controllers=1)
+async def test_a_command_that_writes_a_key_which_is_locked_for_reading_fails_no_other(
+    world, *, blocked, position
+):
+    await spread(world)
+    proxy = await start_proxy(world)
+    await lock_for_reading(world, ["b"])
+    requests = [multi(ADD, ["INCR", f"d{number}"]) for number in range(20)]
+    requests.insert(position, blocked)
+    kinds = list(map(kind_of, await at_once(proxy, requests)))
+    assert kinds.pop(position) == "-UNAVAILABLE" and kinds == ["OK"] * 20
+    assert await proxy.connect()("GET", "a") == b"20"
+    await world.start_all()
 
 
 @in_world(shards=1, controllers=1)

@@ -54,26 +54,23 @@ async def counter(world):
 
 
 @pytest.mark.parametrize("commands", [[INCR], [ADD], multi(INCR, ["GET", "a"]), [INCR, ["GET", "b"]]])
-def test_clients_that_wait_for_each_reply_get_those_of_all_applied_requests(commands):
-    @in_one_group
-    async def scenario(world):
-        proxy, answered = StoppableProxy(world), []
+@in_one_group
+async def test_clients_that_wait_for_each_reply_get_those_of_all_applied_requests(world, *, commands):
+    proxy, answered = StoppableProxy(world), []
 
-        async def repeat(socket):
-            with pytest.raises(asyncio.IncompleteReadError):
-                while True:
-                    socket.send(encode_commands(commands))
-                    answered.append([await read_reply(socket.reader) for _ in commands])
+    async def repeat(socket):
+        with pytest.raises(asyncio.IncompleteReadError):
+            while True:
+                socket.send(encode_commands(commands))
+                answered.append([await read_reply(socket.reader) for _ in commands])
 
-        clients = [asyncio.create_task(repeat(await proxy.connect())) for _ in range(4)]
-        while len(answered) < 20:
-            await asyncio.sleep(0.001)
-        assert await proxy.timed_close() < 2 * QUIET_SECONDS
-        await asyncio.gather(*clients)
-        assert {kind_of(replies[-1]) for replies in answered} == {"OK"}
-        assert await counter(world) == len(answered)
-
-    scenario()
+    clients = [asyncio.create_task(repeat(await proxy.connect())) for _ in range(4)]
+    while len(answered) < 20:
+        await asyncio.sleep(0.001)
+    assert await proxy.timed_close() < 2 * QUIET_SECONDS
+    await asyncio.gather(*clients)
+    assert {kind_of(replies[-1]) for replies in answered} == {"OK"}
+    assert await counter(world) == len(answered)
 
 
 @in_one_group
@@ -129,19 +126,16 @@ async def test_the_rest_of_a_pipeline_that_outlasts_the_stop_gets_errors(world):
 
 
 @pytest.mark.parametrize("commands", [[INCR], [ADD], [INCR, INCR]], ids=["operation", "task", "batch"])
-def test_a_command_that_outlasts_the_stop_gets_an_error_instead_of_no_reply(commands):
-    @in_one_group
-    async def scenario(world):
-        proxy = StoppableProxy(world)
-        socket = await proxy.connect()
-        slow_down(proxy, 30)
-        socket.send(encode_commands([*commands, ["DBSIZE"]]))
-        await asyncio.sleep(0.1)
-        assert await proxy.timed_close() < STOP_SECONDS - 1
-        kinds = list(map(kind_of, await replies_until_closed(socket)))
-        assert kinds == [*["-UNKNOWN"] * len(commands), "-UNAVAILABLE"]
-
-    scenario()
+@in_one_group
+async def test_a_command_that_outlasts_the_stop_gets_an_error_instead_of_no_reply(world, *, commands):
+    proxy = StoppableProxy(world)
+    socket = await proxy.connect()
+    slow_down(proxy, 30)
+    socket.send(encode_commands([*commands, ["DBSIZE"]]))
+    await asyncio.sleep(0.1)
+    assert await proxy.timed_close() < STOP_SECONDS - 1
+    kinds = list(map(kind_of, await replies_until_closed(socket)))
+    assert kinds == [*["-UNKNOWN"] * len(commands), "-UNAVAILABLE"]
 
 
 def test_replies_are_held_back_only_up_to_an_age_and_a_size():

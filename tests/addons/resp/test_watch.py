@@ -57,16 +57,13 @@ async def test_watch_names_the_remedy_at_a_group_that_records_no_touches(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("queued", watch_cases.TRANSACTIONS)
-def test_exec_fails_after_any_write_and_only_after_a_write(queued):
-    @in_world(**SMALL)
-    async def scenario(world):
-        client, other = await two_clients(world)
-        for script in watch_cases.ABORTING_WITH_VERSIONS + watch_cases.ABORTING_WITH_TOUCHES:
-            assert not await commits(client, other, script, queued), script
-        for number, script in enumerate(watch_cases.COMMITTING):
-            assert await commits(client, other, script, queued.format(number)), script
-
-    scenario()
+@in_world(**SMALL)
+async def test_exec_fails_after_any_write_and_only_after_a_write(world, *, queued):
+    client, other = await two_clients(world)
+    for script in watch_cases.ABORTING_WITH_VERSIONS + watch_cases.ABORTING_WITH_TOUCHES:
+        assert not await commits(client, other, script, queued), script
+    for number, script in enumerate(watch_cases.COMMITTING):
+        assert await commits(client, other, script, queued.format(number)), script
 
 
 @in_world(**SMALL)
@@ -183,20 +180,19 @@ async def test_gets_of_watched_keys_count_as_hits_and_misses(world):
 
 
 @pytest.mark.parametrize("reads_again", [False, True])
-def test_a_repetition_returns_its_replies_although_the_original_has_changed_a_watched_key(reads_again):
-    @in_world(**SMALL)
-    async def scenario(world):
-        original, repetition, different = (SimulatedProxy(world).connect() for _ in range(3))
-        for client in (original, repetition, different):
-            await client("WATCH", "a")
-        assert await execute(original, "ECHO once:1", "INCR a") == [b"once:1", 1]
-        if reads_again:
-            await repetition("GET", "a")
-        assert await execute(repetition, "ECHO once:1", "INCR a") == [b"once:1", 1]
-        assert await execute(different, "ECHO once:2", "INCR a") == ABORTED
-        assert await original("GET", "a") == b"1"
-
-    scenario()
+@in_world(**SMALL)
+async def test_a_repetition_returns_its_replies_although_the_original_has_changed_a_watched_key(
+    world, *, reads_again
+):
+    original, repetition, different = (SimulatedProxy(world).connect() for _ in range(3))
+    for client in (original, repetition, different):
+        await client("WATCH", "a")
+    assert await execute(original, "ECHO once:1", "INCR a") == [b"once:1", 1]
+    if reads_again:
+        await repetition("GET", "a")
+    assert await execute(repetition, "ECHO once:1", "INCR a") == [b"once:1", 1]
+    assert await execute(different, "ECHO once:2", "INCR a") == ABORTED
+    assert await original("GET", "a") == b"1"
 
 
 # ---- A WATCH that fails

@@ -193,33 +193,26 @@ async def test_a_violation_outranks_a_dead_group(world):
 @pytest.mark.costly
 @pytest.mark.parametrize("seconds", [8.0, 80.0])  # A clerk stops fencing an unknown write after a minute.
 @pytest.mark.parametrize("fault", ["pause", "crash"])
-def test_a_long_outage_is_measured_raises_no_alarm_and_leaves_no_key(fault, seconds):
-    @small_world
-    async def scenario(world):
-        run = await start(world, 1000.0, rate=20.0)
-        await asyncio.sleep(3.0)
-        await eventually(lambda: run.is_writing_to(2))
-        host = world.of(2)[0].host
-        host.pause()
-        await asyncio.sleep(0.1)  # The write arrives, and gets no reply.
-        if fault == "crash":
-            await world.crash_all()
-        await asyncio.sleep(seconds)
-        host.resume() if fault == "pause" else await world.start_all()
-        run.verification.stop()
-        report = await run
-        assert report.verdict == "passed" and report.counts.unknown
-        assert seconds <= report.longest_outages[2] < seconds + 3
-        assert run.printed("the outage of group 2 has ended")
-        assert (
-            bool(run.printed("outage: the controllers"))
-            == bool(report.longest_outages[1])
-            == (fault == "crash")
-        )
-        await asyncio.sleep(70.0)
-        assert await stored_keys(world) == []
-
-    scenario()
+@small_world
+async def test_a_long_outage_is_measured_raises_no_alarm_and_leaves_no_key(world, *, fault, seconds):
+    run = await start(world, 1000.0, rate=20.0)
+    await asyncio.sleep(3.0)
+    await eventually(lambda: run.is_writing_to(2))
+    host = world.of(2)[0].host
+    host.pause()
+    await asyncio.sleep(0.1)  # The write arrives, and gets no reply.
+    if fault == "crash":
+        await world.crash_all()
+    await asyncio.sleep(seconds)
+    host.resume() if fault == "pause" else await world.start_all()
+    run.verification.stop()
+    report = await run
+    assert report.verdict == "passed" and report.counts.unknown
+    assert seconds <= report.longest_outages[2] < seconds + 3
+    assert run.printed("the outage of group 2 has ended")
+    assert bool(run.printed("outage: the controllers")) == bool(report.longest_outages[1]) == (fault == "crash")
+    await asyncio.sleep(70.0)
+    assert await stored_keys(world) == []
 
 
 @pytest.mark.costly
@@ -234,23 +227,20 @@ async def test_a_group_that_only_serves_reads_has_an_outage_and_gives_no_verdict
 
 @pytest.mark.costly
 @pytest.mark.parametrize("rate", [1.0, 5.0])
-def test_an_outage_with_rejections_is_not_overstated_at_a_low_rate(rate):
-    @in_world(replicas=1, controllers=1, shards=16)
-    async def scenario(world):
-        run = await start(world, 1000.0, rate=rate)
-        await asyncio.sleep(1.0)
-        world.set_space(world.of(1)[0], Space.LOW)
-        while not run.report.counts.failed:
-            await asyncio.sleep(0.1)
-        await asyncio.sleep(20.0)
-        world.set_space(world.of(1)[0], Space.ENOUGH)
-        writes = run.report.counts.writes
-        await asyncio.sleep(30.0)
-        assert run.report.counts.writes > writes + 3, "the probe has left no debt"
-        run.verification.stop()
-        assert 20 <= (await run).longest_outages[1] < 23 and len(run.printed("outage: calls")) == 1
-
-    scenario()
+@in_world(replicas=1, controllers=1, shards=16)
+async def test_an_outage_with_rejections_is_not_overstated_at_a_low_rate(world, *, rate):
+    run = await start(world, 1000.0, rate=rate)
+    await asyncio.sleep(1.0)
+    world.set_space(world.of(1)[0], Space.LOW)
+    while not run.report.counts.failed:
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(20.0)
+    world.set_space(world.of(1)[0], Space.ENOUGH)
+    writes = run.report.counts.writes
+    await asyncio.sleep(30.0)
+    assert run.report.counts.writes > writes + 3, "the probe has left no debt"
+    run.verification.stop()
+    assert 20 <= (await run).longest_outages[1] < 23 and len(run.printed("outage: calls")) == 1
 
 
 @pytest.mark.costly

@@ -23,6 +23,7 @@ from shardkv_ops.observe.diagnosing.node_summary import node_rows
 from shardkv_ops.observe.diagnosing.verdict import is_map_known
 from shardkv_ops.observe.exporting.metrics import problem_metrics
 from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
+from tests.helpers.runners import on_a_real_loop
 from tests.ops.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of
 from tests.ops.observe.user_views import filter_for_user
 from tests.sim.world import in_world
@@ -216,25 +217,23 @@ def test_the_size_is_unknown_if_no_group_is_found_during_an_outage():
     assert LoadTracker().update(outage, 0.0)[0].unknown
 
 
-def test_an_open_port_samples_the_load_without_a_browser_until_it_is_closed() -> None:
-    async def open_and_close() -> None:
-        sampled = asyncio.Event()
+@on_a_real_loop
+async def test_an_open_port_samples_the_load_without_a_browser_until_it_is_closed() -> None:
+    sampled = asyncio.Event()
 
-        async def fetch(with_sizes: bool) -> Overview:
-            sampled.set()
-            return cluster()
+    async def fetch(with_sizes: bool) -> Overview:
+        sampled.set()
+        return cluster()
 
-        async def admit(login: object, address: str) -> str:
-            return ""
+    async def admit(login: object, address: str) -> str:
+        return ""
 
-        stop = await server.open_page(server.Page("name", fetch, admit), "127.0.0.1", 0, None)
-        try:
-            await asyncio.wait_for(sampled.wait(), 60)
-        finally:
-            await stop()
-        assert not [task for task in asyncio.all_tasks() if "sample_forever" in repr(task.get_coro())]
-
-    asyncio.run(open_and_close())
+    stop = await server.open_page(server.Page("name", fetch, admit), "127.0.0.1", 0, None)
+    try:
+        await asyncio.wait_for(sampled.wait(), 60)
+    finally:
+        await stop()
+    assert not [task for task in asyncio.all_tasks() if "sample_forever" in repr(task.get_coro())]
 
 
 @pytest.mark.parametrize("name", ["page.html", "heat.html"])

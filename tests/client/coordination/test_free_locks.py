@@ -141,24 +141,23 @@ async def test_the_other_writes_of_a_frame_do_not_depend_on_its_hold(world: Worl
 
 @pytest.mark.parametrize("fate", [LOST, LATE, MUTE])
 @pytest.mark.parametrize("is_taken", [False, True])
-def test_an_attempt_without_a_reply_takes_a_lock_once_or_never(fate: str, is_taken: bool) -> None:
-    @against_one_group
-    async def scenario(group: OneGroup, clerk: AsyncShardClerk) -> None:
-        await clerk.put("a" if is_taken else "b", "")
-        fates = [fate]
-        group.fate = lambda frame: fates.pop() if fates and skips_queue(frame) else DONE
-        if is_taken:
-            with pytest.raises(ValueError, match="is not a lock"):
-                await take(clerk)
-            await clerk.delete("a")
-        else:
-            async with clerk.lock("a", wait=0) as lock:
-                assert await clerk.holder("a") == Holder(lock.fence, "")
-        for frame in group.late:
-            group.arrive(frame)
-        assert not fates and group.value(b"a") is None
-
-    scenario()
+@against_one_group
+async def test_an_attempt_without_a_reply_takes_a_lock_once_or_never(
+    group: OneGroup, clerk: AsyncShardClerk, *, fate: str, is_taken: bool
+) -> None:
+    await clerk.put("a" if is_taken else "b", "")
+    fates = [fate]
+    group.fate = lambda frame: fates.pop() if fates and skips_queue(frame) else DONE
+    if is_taken:
+        with pytest.raises(ValueError, match="is not a lock"):
+            await take(clerk)
+        await clerk.delete("a")
+    else:
+        async with clerk.lock("a", wait=0) as lock:
+            assert await clerk.holder("a") == Holder(lock.fence, "")
+    for frame in group.late:
+        group.arrive(frame)
+    assert not fates and group.value(b"a") is None
 
 
 @against_one_group

@@ -101,42 +101,38 @@ def test_one_slow_acquisition_or_renewal_loses_nothing(
 
 @pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_release_outlasts_an_outage_that_is_longer_than_the_ttl(kind) -> None:
-    @in_world(groups=[1], shards=1, controllers=1)
-    async def scenario(world: World) -> None:
-        await world.wait_for_levels()
-        clerk, ttl = world.clerk(5), 90
-        await clerk.queue("a").put("job")
-        keys_before = await clerk.count()
-        async with kind(clerk, "a", ttl):
-            for process in world.of(1):
-                world.kill(process, power=False)
-        await asyncio.sleep(ttl + 2 * OPTIONS.outcome_timeout_seconds)
-        await world.start_all()
-        await asyncio.sleep(20)
-        stamps = 1 if kind is claim else 0
-        assert await clerk.count() == keys_before + stamps
-
-    scenario()
+@in_world(groups=[1], shards=1, controllers=1)
+async def test_a_release_outlasts_an_outage_that_is_longer_than_the_ttl(world: World, *, kind) -> None:
+    await world.wait_for_levels()
+    clerk, ttl = world.clerk(5), 90
+    await clerk.queue("a").put("job")
+    keys_before = await clerk.count()
+    async with kind(clerk, "a", ttl):
+        for process in world.of(1):
+            world.kill(process, power=False)
+    await asyncio.sleep(ttl + 2 * OPTIONS.outcome_timeout_seconds)
+    await world.start_all()
+    await asyncio.sleep(20)
+    stamps = 1 if kind is claim else 0
+    assert await clerk.count() == keys_before + stamps
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_a_release_is_repeated_until_a_reply_or_the_clerks_end(is_closed: bool) -> None:
-    @against_one_group
-    async def scenario(group: OneGroup, clerk: AsyncShardClerk) -> None:
-        keep_alive = clerk._core.keep_alive
-        async with clerk.lock("a", ttl=600):
-            group.fate = lambda frame: LOST
-        await asyncio.wait(keep_alive._releases)
-        if is_closed:
-            await clerk.close()
-        group.fate = lambda frame: DONE
-        group.frames.clear()
-        await asyncio.sleep(30)
-        releases = [frame for frame in group.frames if has_kind(frame, RELEASES)]
-        assert len(releases) == (0 if is_closed else 1) and not keep_alive._releases
-
-    scenario()
+@against_one_group
+async def test_a_release_is_repeated_until_a_reply_or_the_clerks_end(
+    group: OneGroup, clerk: AsyncShardClerk, *, is_closed: bool
+) -> None:
+    keep_alive = clerk._core.keep_alive
+    async with clerk.lock("a", ttl=600):
+        group.fate = lambda frame: LOST
+    await asyncio.wait(keep_alive._releases)
+    if is_closed:
+        await clerk.close()
+    group.fate = lambda frame: DONE
+    group.frames.clear()
+    await asyncio.sleep(30)
+    releases = [frame for frame in group.frames if has_kind(frame, RELEASES)]
+    assert len(releases) == (0 if is_closed else 1) and not keep_alive._releases
 
 
 # ---- The bounds in the manual
@@ -148,24 +144,23 @@ RECONNECT_SECONDS = 2
 @pytest.mark.parametrize(
     ("ttl", "seconds"), [(6, 3 - RECONNECT_SECONDS), (15, 7.5 - RECONNECT_SECONDS), (15, 10)]
 )
-def test_a_lock_survives_an_outage_of_half_its_ttl_with_the_reconnection(ttl: float, seconds: float) -> None:
-    @in_world(groups=[1], shards=1, controllers=1)
-    async def scenario(world: World) -> None:
-        await world.wait_for_levels()
-        clerk, losses = world.clerk(), 0
-        for tenths in range(1, 11):  # The outage begins at each point between two renewals.
-            held = clerk.lock(f"a{tenths}", ttl=ttl)
-            with suppress(LockLost):
-                async with held:
-                    await asyncio.sleep(tenths / 10 * ttl / OPTIONS.renewals_per_ttl - 0.1)
-                    world.network.isolate(world.host_of(clerk).name, list(world.processes))
-                    asyncio.get_running_loop().call_later(seconds, world.network.heal)
-                    await asyncio.sleep(ttl)
-            losses += held.lost.is_set()
-            await asyncio.sleep(5)
-        assert bool(losses) == (seconds > ttl / 2)
-
-    scenario()
+@in_world(groups=[1], shards=1, controllers=1)
+async def test_a_lock_survives_an_outage_of_half_its_ttl_with_the_reconnection(
+    world: World, *, ttl: float, seconds: float
+) -> None:
+    await world.wait_for_levels()
+    clerk, losses = world.clerk(), 0
+    for tenths in range(1, 11):  # The outage begins at each point between two renewals.
+        held = clerk.lock(f"a{tenths}", ttl=ttl)
+        with suppress(LockLost):
+            async with held:
+                await asyncio.sleep(tenths / 10 * ttl / OPTIONS.renewals_per_ttl - 0.1)
+                world.network.isolate(world.host_of(clerk).name, list(world.processes))
+                asyncio.get_running_loop().call_later(seconds, world.network.heal)
+                await asyncio.sleep(ttl)
+        losses += held.lost.is_set()
+        await asyncio.sleep(5)
+    assert bool(losses) == (seconds > ttl / 2)
 
 
 @pytest.mark.costly

@@ -27,7 +27,7 @@ from shardkv.client.extended_core import ExtendedCore
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.kv.frames import ABANDON, GET, PUT, Status
 from tests.client.one_group import NOW_MS, OneGroup
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 def new_operation(kind, seconds=1.0, make=Operation):
@@ -69,111 +69,98 @@ class Parts:
         return waiter
 
 
-def test_the_dispatcher_counts_the_results_of_all_lanes_of_a_group():
-    async def scenario():
-        async with Parts() as parts:
-            await parts.send(new_operation(PUT), WRITE_TRAFFIC)
-            assert await parts.send(new_operation(GET), READ_TRAFFIC) == (Status.OK, b"value")
-            assert parts.dispatcher.answered_by_group() == {1: 2}
-
-    run(scenario())
+@in_virtual_time
+async def test_the_dispatcher_counts_the_results_of_all_lanes_of_a_group():
+    async with Parts() as parts:
+        await parts.send(new_operation(PUT), WRITE_TRAFFIC)
+        assert await parts.send(new_operation(GET), READ_TRAFFIC) == (Status.OK, b"value")
+        assert parts.dispatcher.answered_by_group() == {1: 2}
 
 
-def test_a_closed_dispatcher_ignores_replies():
-    async def scenario():
-        async with Parts() as parts:
-            waiter = parts.send(new_operation(PUT), WRITE_TRAFFIC)
-            parts.dispatcher.close()
-            await asyncio.sleep(0.5)
-            assert parts.group.value(b"key") == b"value" and not waiter.done()
-
-    run(scenario())
+@in_virtual_time
+async def test_a_closed_dispatcher_ignores_replies():
+    async with Parts() as parts:
+        waiter = parts.send(new_operation(PUT), WRITE_TRAFFIC)
+        parts.dispatcher.close()
+        await asyncio.sleep(0.5)
+        assert parts.group.value(b"key") == b"value" and not waiter.done()
 
 
-def test_the_write_of_a_load_gets_more_time_once_its_lane_has_made_progress():
+@in_virtual_time
+async def test_the_write_of_a_load_gets_more_time_once_its_lane_has_made_progress():
     def new_load_write():
         write = new_operation(PUT, make=LoadWrite)
         write.lane_bits, write.idle_timeout = LOAD_LANE, 1.0
         return write
 
-    async def scenario():
-        async with Parts() as parts:
-            first, second = new_load_write(), new_load_write()
-            second.key, deadline = b"other", second.deadline
-            parts.add(second, WRITE_TRAFFIC)
-            await asyncio.sleep(0.5)
-            parts.dispatcher.extend_deadline(second)
-            assert second.deadline == deadline
-            assert await parts.send(first, WRITE_TRAFFIC) == (Status.OK, b"")
-            parts.dispatcher.extend_deadline(second)
-            assert second.deadline == pytest.approx(deadline + 0.5, abs=0.01)
-
-    run(scenario())
+    async with Parts() as parts:
+        first, second = new_load_write(), new_load_write()
+        second.key, deadline = b"other", second.deadline
+        parts.add(second, WRITE_TRAFFIC)
+        await asyncio.sleep(0.5)
+        parts.dispatcher.extend_deadline(second)
+        assert second.deadline == deadline
+        assert await parts.send(first, WRITE_TRAFFIC) == (Status.OK, b"")
+        parts.dispatcher.extend_deadline(second)
+        assert second.deadline == pytest.approx(deadline + 0.5, abs=0.01)
 
 
-def test_the_sweeper_times_out_a_read_and_abandons_a_write_that_was_sent():
-    async def scenario():
-        async with Parts() as parts:
-            parts.group.gate.clear()
-            put = new_operation(PUT)
-            read, written = parts.add(new_operation(GET), READ_TRAFFIC), parts.send(put, WRITE_TRAFFIC)
-            parts.sweeper.start()
-            await asyncio.sleep(1.0 - SWEEP_SECONDS)
-            assert not read.done() and not written.done()
-            await asyncio.sleep(3 * SWEEP_SECONDS)
-            assert type(read.exception()) is DeadlineExceeded and type(written.exception()) is OutcomeUnknown
-            assert list(parts.table.outstanding) == [put] and put.kind == ABANDON
-
-    run(scenario())
+@in_virtual_time
+async def test_the_sweeper_times_out_a_read_and_abandons_a_write_that_was_sent():
+    async with Parts() as parts:
+        parts.group.gate.clear()
+        put = new_operation(PUT)
+        read, written = parts.add(new_operation(GET), READ_TRAFFIC), parts.send(put, WRITE_TRAFFIC)
+        parts.sweeper.start()
+        await asyncio.sleep(1.0 - SWEEP_SECONDS)
+        assert not read.done() and not written.done()
+        await asyncio.sleep(3 * SWEEP_SECONDS)
+        assert type(read.exception()) is DeadlineExceeded and type(written.exception()) is OutcomeUnknown
+        assert list(parts.table.outstanding) == [put] and put.kind == ABANDON
 
 
 @pytest.mark.parametrize("timeouts", [(1.0, 2.0), (2.0, 1.0)])
-def test_the_sweeper_times_out_each_part_at_its_deadline_and_then_rests(timeouts):
-    async def scenario():
-        async with Parts() as parts:
-            waiters = {}
-            for seconds in timeouts:
-                part = new_operation(GET, seconds)
-                waiters[seconds] = parts.add(part, PARTICIPANT_TRAFFIC)
-                parts.sweeper.start(part_deadline=part.deadline)
-            await asyncio.sleep(1.0 + 2 * SWEEP_SECONDS)
-            assert type(waiters[1.0].exception()) is DeadlineExceeded and not waiters[2.0].done()
-            await asyncio.sleep(1.0)
-            assert type(waiters[2.0].exception()) is DeadlineExceeded
-            assert parts.sweeper.timer is None and parts.sweeper.next_part_deadline == inf
-
-    run(scenario())
+@in_virtual_time
+async def test_the_sweeper_times_out_each_part_at_its_deadline_and_then_rests(timeouts):
+    async with Parts() as parts:
+        waiters = {}
+        for seconds in timeouts:
+            part = new_operation(GET, seconds)
+            waiters[seconds] = parts.add(part, PARTICIPANT_TRAFFIC)
+            parts.sweeper.start(part_deadline=part.deadline)
+        await asyncio.sleep(1.0 + 2 * SWEEP_SECONDS)
+        assert type(waiters[1.0].exception()) is DeadlineExceeded and not waiters[2.0].done()
+        await asyncio.sleep(1.0)
+        assert type(waiters[2.0].exception()) is DeadlineExceeded
+        assert parts.sweeper.timer is None and parts.sweeper.next_part_deadline == inf
 
 
-def test_a_stopped_sweeper_times_out_nothing():
-    async def scenario():
-        async with Parts() as parts:
-            waiter = parts.add(new_operation(GET), READ_TRAFFIC)
-            parts.sweeper.start()
-            parts.sweeper.stop()
-            await asyncio.sleep(2.0)
-            assert not waiter.done()
-
-    run(scenario())
+@in_virtual_time
+async def test_a_stopped_sweeper_times_out_nothing():
+    async with Parts() as parts:
+        waiter = parts.add(new_operation(GET), READ_TRAFFIC)
+        parts.sweeper.start()
+        parts.sweeper.stop()
+        await asyncio.sleep(2.0)
+        assert not waiter.done()
 
 
-def test_a_core_without_features_serves_a_put_and_closes():
-    async def scenario():
-        group = OneGroup()
-        core = ClerkCore(["c:1"], group, Random(0))
-        put = new_operation(PUT)
-        waiter = put.waiter
-        core.submit(put, WRITE_TRAFFIC)
-        await waiter
-        assert group.value(b"key") == b"value"
-        await core.close()
-        with pytest.raises(ClerkClosed):
-            core.submit(new_operation(GET), READ_TRAFFIC)
-
-    run(scenario())
+@in_virtual_time
+async def test_a_core_without_features_serves_a_put_and_closes():
+    group = OneGroup()
+    core = ClerkCore(["c:1"], group, Random(0))
+    put = new_operation(PUT)
+    waiter = put.waiter
+    core.submit(put, WRITE_TRAFFIC)
+    await waiter
+    assert group.value(b"key") == b"value"
+    await core.close()
+    with pytest.raises(ClerkClosed):
+        core.submit(new_operation(GET), READ_TRAFFIC)
 
 
-def test_the_features_close_in_order_and_before_the_connections(monkeypatch):
+@in_virtual_time
+async def test_the_features_close_in_order_and_before_the_connections(monkeypatch):
     closed = []
 
     def record(name, part):
@@ -185,15 +172,12 @@ def test_the_features_close_in_order_and_before_the_connections(monkeypatch):
 
         monkeypatch.setattr(part, "close", close_and_record)
 
-    async def scenario():
-        core = ExtendedCore(["c:1"], OneGroup(), Random(0))
-        names = ["_watches", "reservations", "limits", "keep_alive", "snapshots", "_history_calls"]
-        names += ["_coordinator", "dispatcher", "_router", "_dialer"]
-        for name in names:
-            record(name, getattr(core, name))
-        await core.close()
-        assert closed == names
-        with pytest.raises(ClerkClosed):
-            await core.read_history(None, 1.0)
-
-    run(scenario())
+    core = ExtendedCore(["c:1"], OneGroup(), Random(0))
+    names = ["_watches", "reservations", "limits", "keep_alive", "snapshots", "_history_calls"]
+    names += ["_coordinator", "dispatcher", "_router", "_dialer"]
+    for name in names:
+        record(name, getattr(core, name))
+    await core.close()
+    assert closed == names
+    with pytest.raises(ClerkClosed):
+        await core.read_history(None, 1.0)

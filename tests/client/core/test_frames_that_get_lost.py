@@ -27,7 +27,7 @@ from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from tests.client.one_clerk import LENIENT, against_one_group, fates
 from tests.client.one_group import DONE, LATE, MUTE, NOW_MS, Fate, OneGroup, operations
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 
 # ---- A rejection concerns one operation
@@ -160,92 +160,85 @@ async def test_closing_a_clerk_with_a_sent_write_reports_an_unknown_outcome(
     [(Code.BAD_REQUEST, BadRequest), (Code.OUT_OF_SPACE, OutOfSpace), (Code.DENIED, PermissionDenied)],
 )
 @pytest.mark.parametrize("before", [None, MUTE, LATE])
-def test_a_rejected_frame_raises_its_error_for_each_write(
+@in_virtual_time
+async def test_a_rejected_frame_raises_its_error_for_each_write(
     code: Code, error: type[ShardKVError], before: Fate | None
 ) -> None:
-    async def main() -> None:
-        group = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=group) as clerk:
-            await clerk.put("first", "of all")
-            group.fate = fates(*([before] if before else []), code)
-            with pytest.raises(ShardKVError) as raised:
-                await clerk.put("k", "v")
-            if before is None:
-                assert type(raised.value) is error
-                assert group.value(b"k") is None
-                return
-            assert isinstance(raised.value, OutcomeUnknown)
-            assert type(raised.value.__cause__) is error
-            await clerk.put("k", "later")
-            for frame in group.late:
-                group.arrive(frame)
-            assert group.value(b"k") == b"later"
-
-    run(main())
+    group = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=group) as clerk:
+        await clerk.put("first", "of all")
+        group.fate = fates(*([before] if before else []), code)
+        with pytest.raises(ShardKVError) as raised:
+            await clerk.put("k", "v")
+        if before is None:
+            assert type(raised.value) is error
+            assert group.value(b"k") is None
+            return
+        assert isinstance(raised.value, OutcomeUnknown)
+        assert type(raised.value.__cause__) is error
+        await clerk.put("k", "later")
+        for frame in group.late:
+            group.arrive(frame)
+        assert group.value(b"k") == b"later"
 
 
 @pytest.mark.parametrize("before", [None, MUTE, LATE])
-def test_a_write_rejected_for_lack_of_space_is_reported_as_not_done(before: Fate | None) -> None:
-    async def main() -> None:
-        group = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=group) as clerk:
-            await clerk.put("first", "of all")
-            group.fate = fates(*([before] if before else []))
-            call = asyncio.ensure_future(clerk.put("k", "v"))
+@in_virtual_time
+async def test_a_write_rejected_for_lack_of_space_is_reported_as_not_done(before: Fate | None) -> None:
+    group = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=group) as clerk:
+        await clerk.put("first", "of all")
+        group.fate = fates(*([before] if before else []))
+        call = asyncio.ensure_future(clerk.put("k", "v"))
+        await asyncio.sleep(0)
+        while (before == MUTE and group.value(b"k") is None) or (before == LATE and not group.late):
             await asyncio.sleep(0)
-            while (before == MUTE and group.value(b"k") is None) or (before == LATE and not group.late):
-                await asyncio.sleep(0)
-            group.has_space = False
-            with pytest.raises(ShardKVError) as raised:
-                await call
-            assert isinstance(raised.value, OutOfSpace if before is None else OutcomeUnknown)
-            assert await clerk.delete("k") is (before == MUTE)
-            for frame in group.late:
-                group.arrive(frame)
-            assert group.value(b"k") is None
-
-    run(main())
+        group.has_space = False
+        with pytest.raises(ShardKVError) as raised:
+            await call
+        assert isinstance(raised.value, OutOfSpace if before is None else OutcomeUnknown)
+        assert await clerk.delete("k") is (before == MUTE)
+        for frame in group.late:
+            group.arrive(frame)
+        assert group.value(b"k") is None
 
 
 @pytest.mark.parametrize("before", [LATE, MUTE])
-def test_a_delete_does_not_overtake_a_put_that_a_full_group_rejects(before: Fate) -> None:
+@in_virtual_time
+async def test_a_delete_does_not_overtake_a_put_that_a_full_group_rejects(before: Fate) -> None:
     """Both are in one frame. If only the delete were executed, a retry of the put would come after it."""
+    group = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=group) as clerk:
+        await clerk.put("first", "of all")
+        group.has_space = before == LATE
+        full = [group.has_space]
 
-    async def main() -> None:
-        group = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=group) as clerk:
-            await clerk.put("first", "of all")
-            group.has_space = before == LATE
-            full = [group.has_space]
-
-            def fate(frame: bytes) -> Fate:
-                if len(full) == 1:
-                    full.append(True)
-                    return before
-                if before == LATE and group.late:
-                    # The group is full when the second attempt comes, and the first one arrives right behind
-                    # it.
-                    group.has_space = False
-                    asyncio.get_running_loop().call_soon(lambda: asyncio.ensure_future(late()))
-                else:
-                    group.has_space = True
-                return DONE
-
-            async def late() -> None:
-                await asyncio.sleep(0)
+        def fate(frame: bytes) -> Fate:
+            if len(full) == 1:
+                full.append(True)
+                return before
+            if before == LATE and group.late:
+                # The group is full when the second attempt comes, and the first one arrives right behind
+                # it.
+                group.has_space = False
+                asyncio.get_running_loop().call_soon(lambda: asyncio.ensure_future(late()))
+            else:
                 group.has_space = True
-                for frame in group.late:
-                    group.arrive(frame)
-                group.late.clear()
+            return DONE
 
-            group.fate = fate
-            put = asyncio.ensure_future(clerk.put("k", "v"))
-            delete = asyncio.ensure_future(clerk.delete("k"))
-            await asyncio.gather(put, delete, return_exceptions=True)
-            assert not isinstance(delete.exception(), Exception)
-            assert group.value(b"k") is None, "the delete came last"
+        async def late() -> None:
+            await asyncio.sleep(0)
+            group.has_space = True
+            for frame in group.late:
+                group.arrive(frame)
+            group.late.clear()
 
-    run(main())
+        group.fate = fate
+        put = asyncio.ensure_future(clerk.put("k", "v"))
+        delete = asyncio.ensure_future(clerk.delete("k"))
+        await asyncio.gather(put, delete, return_exceptions=True)
+        assert not isinstance(delete.exception(), Exception)
+        assert group.value(b"k") is None, "the delete came last"
 
 
 @against_one_group
@@ -411,14 +404,12 @@ async def test_a_clerk_whose_time_is_behind_learns_the_group_time_from_its_first
     ("code", "in_doubt"),
     [(Code.RETRY, True), (Code.STOPPED, True), (Code.BUSY, False), (Code.NOT_LEADER, False)],
 )
-def test_only_some_rejections_leave_the_outcome_of_a_write_unknown(code: Code, in_doubt: bool) -> None:
+@against_one_group
+async def test_only_some_rejections_leave_the_outcome_of_a_write_unknown(
+    group: OneGroup, clerk: AsyncShardClerk, *, code: Code, in_doubt: bool
+) -> None:
     """A replica that stops, or loses its leadership, may have the write in its log already."""
-
-    @against_one_group
-    async def scenario(group: OneGroup, clerk: AsyncShardClerk) -> None:
-        group.fate = lambda frame: code
-        with pytest.raises(ShardKVError) as error:
-            await clerk.put("k", "v", timeout=0.05)
-        assert isinstance(error.value, OutcomeUnknown) is in_doubt, error.value
-
-    scenario()
+    group.fate = lambda frame: code
+    with pytest.raises(ShardKVError) as error:
+        await clerk.put("k", "v", timeout=0.05)
+    assert isinstance(error.value, OutcomeUnknown) is in_doubt, error.value

@@ -44,20 +44,18 @@ async def add_in_a_transaction(clerk):
 @pytest.mark.parametrize("lost", cases([{0, 1}, {0}, {1}, {0, 2}], fast=1), ids=str)
 @pytest.mark.parametrize("add", [add_once, add_in_a_transaction])
 @pytest.mark.parametrize("controllers_ms", [0, START_MS - DAY_MS], ids=["no time", "yesterday"])
-def test_a_first_write_is_done_once_after_the_controllers_have_restarted(controllers_ms, add, lost):
+@in_world(shards=2, controllers=1)
+async def test_a_first_write_is_done_once_after_the_controllers_have_restarted(
+    world, *, controllers_ms, add, lost
+):
     """A restarted controller reports no time until it has applied its log, and then that of its last entry."""
-
-    @in_world(shards=2, controllers=1)
-    async def scenario(world):
-        await add_once(world.clerk())
-        clerk = world.clerk()
-        clerk._core.clocks.wall_clock = lambda: START_MS / 1000 + asyncio.get_running_loop().time()
-        controller = world.of(0)[0].raft
-        with mock.patch.object(controller, "now_ms", return_value=controllers_ms), lose_replies(world, lost):
-            await add(clerk)
-        assert await clerk.multi_get([LOW, HIGH]) == {LOW: b"2", HIGH: b"2"}
-
-    scenario()
+    await add_once(world.clerk())
+    clerk = world.clerk()
+    clerk._core.clocks.wall_clock = lambda: START_MS / 1000 + asyncio.get_running_loop().time()
+    controller = world.of(0)[0].raft
+    with mock.patch.object(controller, "now_ms", return_value=controllers_ms), lose_replies(world, lost):
+        await add(clerk)
+    assert await clerk.multi_get([LOW, HIGH]) == {LOW: b"2", HIGH: b"2"}
 
 
 def test_a_clerk_without_a_wall_clock_asks_for_the_time_after_an_idle_period():

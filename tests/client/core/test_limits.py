@@ -32,6 +32,7 @@ from shardkv_addons.backup.restoring.put_back import put_back
 from shardkv_ops.local.ports import free_port_base
 from tests.client.one_group import OneGroup
 from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 
 MIB = 1 << 20
@@ -178,29 +179,27 @@ def test_a_cluster_with_raised_limits_loads_its_own_dump(raised: ThrowawayCluste
         assert clerk.get("first") is None
 
 
-def test_an_async_clerk_learns_limits_and_keeps_the_order_of_writes() -> None:
-    async def scenario() -> None:
-        group = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
-            # A frame with the large value would be rejected whole, with the other write in it.
-            large, small = clerk.put("k", bytes(9 * MIB)), clerk.put("other", "1")
-            results = await asyncio.gather(small, large, return_exceptions=True)
-            assert results[0] is None and isinstance(results[1], ValueTooLarge)
-            assert max(map(len, group.frames)) < MIB
+@in_virtual_time(limit=1000)
+async def test_an_async_clerk_learns_limits_and_keeps_the_order_of_writes() -> None:
+    group = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        # A frame with the large value would be rejected whole, with the other write in it.
+        large, small = clerk.put("k", bytes(9 * MIB)), clerk.put("other", "1")
+        results = await asyncio.gather(small, large, return_exceptions=True)
+        assert results[0] is None and isinstance(results[1], ValueTooLarge)
+        assert max(map(len, group.frames)) < MIB
 
-            group.limits = RAISED
-            await asyncio.sleep(FRESH_SECONDS)
-            await asyncio.gather(clerk.put("k", bytes(9 * MIB - 1)), clerk.append("k", "!"))
-            assert group.value(b"k") == bytes(9 * MIB - 1) + b"!"
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(2)) as clerk:
-            with pytest.raises(ValueTooLarge, match=r"call `await clerk.limits\(\)`"):
-                clerk.batch().put("batch", bytes(2 * MIB))
-            assert await clerk.limits() == RAISED
-            async with clerk.batch() as batch:
-                batch.put("batch", bytes(2 * MIB))
-            assert group.value(b"batch") == bytes(2 * MIB)
-
-    loop.run(scenario(), 1000)
+        group.limits = RAISED
+        await asyncio.sleep(FRESH_SECONDS)
+        await asyncio.gather(clerk.put("k", bytes(9 * MIB - 1)), clerk.append("k", "!"))
+        assert group.value(b"k") == bytes(9 * MIB - 1) + b"!"
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(2)) as clerk:
+        with pytest.raises(ValueTooLarge, match=r"call `await clerk.limits\(\)`"):
+            clerk.batch().put("batch", bytes(2 * MIB))
+        assert await clerk.limits() == RAISED
+        async with clerk.batch() as batch:
+            batch.put("batch", bytes(2 * MIB))
+        assert group.value(b"batch") == bytes(2 * MIB)
 
 
 async def read_a_long_key(clerk):
@@ -219,34 +218,30 @@ async def add_a_large_job(clerk):
 
 
 @pytest.mark.parametrize("call", [read_a_long_key, read_the_entry_of_a_long_key, add_a_large_job])
-def test_an_awaited_call_on_a_builder_fetches_the_limits_before_it_rejects_a_size(call) -> None:
+@in_virtual_time(limit=1000)
+async def test_an_awaited_call_on_a_builder_fetches_the_limits_before_it_rejects_a_size(call) -> None:
     async def call_with_a_new_clerk(group: OneGroup) -> None:
         async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
             await asyncio.wait_for(call(clerk), BUILDER_WAIT_SECONDS + 0.1)
 
-    async def scenario() -> None:
-        group = OneGroup()
-        with pytest.raises((KeyTooLarge, ValueTooLarge), match=r"\d$"):
-            await call_with_a_new_clerk(group)
-        group.limits = RAISED
+    group = OneGroup()
+    with pytest.raises((KeyTooLarge, ValueTooLarge), match=r"\d$"):
         await call_with_a_new_clerk(group)
-        group.call = mock.AsyncMock(side_effect=Unreachable("the cluster is down"))
-        with pytest.raises((KeyTooLarge, ValueTooLarge), match="If the servers allow more"):
-            await call_with_a_new_clerk(group)
+    group.limits = RAISED
+    await call_with_a_new_clerk(group)
+    group.call = mock.AsyncMock(side_effect=Unreachable("the cluster is down"))
+    with pytest.raises((KeyTooLarge, ValueTooLarge), match="If the servers allow more"):
+        await call_with_a_new_clerk(group)
 
-    loop.run(scenario(), 1000)
 
-
-def test_a_commit_above_the_assumed_limits_says_how_to_fetch_them() -> None:
-    async def scenario() -> None:
-        async with AsyncShardClerk(["c:1"], dialer=OneGroup(), rng=Random(1)) as clerk:
-            atomic = clerk.atomic()
-            for number in range(MAX_SIZE_IN_VALUES + 1):
-                atomic.put(str(number), bytes(MIB))
-            with pytest.raises(TransactionTooLarge, match=r"call `await clerk.limits\(\)`"):
-                await atomic.commit()
-
-    loop.run(scenario(), 1000)
+@in_virtual_time(limit=1000)
+async def test_a_commit_above_the_assumed_limits_says_how_to_fetch_them() -> None:
+    async with AsyncShardClerk(["c:1"], dialer=OneGroup(), rng=Random(1)) as clerk:
+        atomic = clerk.atomic()
+        for number in range(MAX_SIZE_IN_VALUES + 1):
+            atomic.put(str(number), bytes(MIB))
+        with pytest.raises(TransactionTooLarge, match=r"call `await clerk.limits\(\)`"):
+            await atomic.commit()
 
 
 def count_calls(group: OneGroup) -> Counter[str]:
@@ -262,18 +257,16 @@ def count_calls(group: OneGroup) -> Counter[str]:
     return counts
 
 
-def test_concurrent_callers_share_one_request_for_the_limits() -> None:
-    async def scenario() -> None:
-        group = OneGroup()
-        group.limits = RAISED
-        counts = count_calls(group)
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
-            for requests in (1, 2):
-                assert await asyncio.gather(*(clerk.limits() for _ in range(100))) == [RAISED] * 100
-                assert counts["kv.status"] == requests
-                await asyncio.sleep(FRESH_SECONDS + 1)
-
-    loop.run(scenario(), 1000)
+@in_virtual_time(limit=1000)
+async def test_concurrent_callers_share_one_request_for_the_limits() -> None:
+    group = OneGroup()
+    group.limits = RAISED
+    counts = count_calls(group)
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        for requests in (1, 2):
+            assert await asyncio.gather(*(clerk.limits() for _ in range(100))) == [RAISED] * 100
+            assert counts["kv.status"] == requests
+            await asyncio.sleep(FRESH_SECONDS + 1)
 
 
 @pytest.mark.parametrize(("key_excess", "value_excess"), [(0, 0), (1, 0), (0, 1)])
@@ -293,22 +286,20 @@ def test_put_back_fetches_the_limits_only_for_sizes_above_the_defaults(key_exces
     loop.run(scenario(), 1000)
 
 
-def test_an_async_transactional_function_runs_again_only_if_the_limits_were_too_low() -> None:
-    async def scenario() -> None:
-        group, sizes = OneGroup(), list[int]()
-        group.limits = RAISED
+@in_virtual_time(limit=1000)
+async def test_an_async_transactional_function_runs_again_only_if_the_limits_were_too_low() -> None:
+    group, sizes = OneGroup(), list[int]()
+    group.limits = RAISED
 
-        async def write(tx: AsyncTransaction, size: int) -> None:
-            sizes.append(size // MIB)
-            tx.put("k", bytes(size))
+    async def write(tx: AsyncTransaction, size: int) -> None:
+        sizes.append(size // MIB)
+        tx.put("k", bytes(size))
 
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
-            await clerk.transactional()(write)(2 * MIB)
-            with pytest.raises(ValueTooLarge, match=f"at most {9 * MIB}$"):
-                await clerk.transactional()(write)(10 * MIB)
-        assert group.value(b"k") == bytes(2 * MIB) and sizes == [2, 2, 10]
-
-    loop.run(scenario(), 1000)
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        await clerk.transactional()(write)(2 * MIB)
+        with pytest.raises(ValueTooLarge, match=f"at most {9 * MIB}$"):
+            await clerk.transactional()(write)(10 * MIB)
+    assert group.value(b"k") == bytes(2 * MIB) and sizes == [2, 2, 10]
 
 
 @in_world(groups=(1, 2), controllers=1)

@@ -21,6 +21,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.interface import Dialer
 from tests.client.one_group import OneGroup
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
@@ -33,86 +34,78 @@ async def unreachable_error(dialer: TcpDialer, address: str, timeout: float) -> 
     return error.value
 
 
-def test_the_dialer_reports_whether_a_call_was_sent() -> None:
-    async def scenario() -> None:
-        dialer = TcpDialer()
-        with socket.create_server(("127.0.0.1", 0)) as mute:
-            address = f"127.0.0.1:{mute.getsockname()[1]}"
-            silence = await unreachable_error(dialer, address, 0.05)
-            assert "no reply within" in str(silence)
-            assert not silence.was_sent
-        refused = await unreachable_error(dialer, address, 5.0)
-        assert not refused.was_sent
+@on_a_real_loop
+async def test_the_dialer_reports_whether_a_call_was_sent() -> None:
+    dialer = TcpDialer()
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        address = f"127.0.0.1:{mute.getsockname()[1]}"
+        silence = await unreachable_error(dialer, address, 0.05)
+        assert "no reply within" in str(silence)
+        assert not silence.was_sent
+    refused = await unreachable_error(dialer, address, 5.0)
+    assert not refused.was_sent
 
-        server = await Server().open()
-        try:
-            assert await dialer.call(server.address, "echo", b"x", 5.0) == b"\0x"
+    server = await Server().open()
+    try:
+        assert await dialer.call(server.address, "echo", b"x", 5.0) == b"\0x"
 
-            def never(*_: object) -> None:
-                """The call arrives, and its stream breaks before the reply."""
-                server.streams[-1].abort()
+        def never(*_: object) -> None:
+            """The call arrives, and its stream breaks before the reply."""
+            server.streams[-1].abort()
 
-            server.streams[-1]._start_call = never
-            lost = await unreachable_error(dialer, server.address, 5.0)
-            assert lost.was_sent
-        finally:
-            server.close()
-            await dialer.close()
-
-    asyncio.run(scenario())
+        server.streams[-1]._start_call = never
+        lost = await unreachable_error(dialer, server.address, 5.0)
+        assert lost.was_sent
+    finally:
+        server.close()
+        await dialer.close()
 
 
-def test_a_call_that_times_out_in_the_queue_is_never_sent() -> None:
+@on_a_real_loop
+async def test_a_call_that_times_out_in_the_queue_is_never_sent() -> None:
     """Otherwise the server would apply a write that was reported to its caller as not applied."""
-
-    async def scenario() -> None:
-        server = await Server().open()
-        dialer = TcpDialer()
-        try:
-            await dialer.call(server.address, "echo", b"first", 5.0)
-            stream = dialer._connection(server.address)._stream
-            stream.pause_writing()  # Simulate a full link.
-            late = await unreachable_error(dialer, server.address, 0.01)
-            assert not late.was_sent
-            assert stream.queued_bytes == 0
-            stream.resume_writing()
-            await dialer.call(server.address, "echo", b"last", 5.0)
-            assert [payload for _, payload in server.calls] == [b"first", b"last"]
-        finally:
-            server.close()
-            await dialer.close()
-
-    asyncio.run(scenario())
+    server = await Server().open()
+    dialer = TcpDialer()
+    try:
+        await dialer.call(server.address, "echo", b"first", 5.0)
+        stream = dialer._connection(server.address)._stream
+        stream.pause_writing()  # Simulate a full link.
+        late = await unreachable_error(dialer, server.address, 0.01)
+        assert not late.was_sent
+        assert stream.queued_bytes == 0
+        stream.resume_writing()
+        await dialer.call(server.address, "echo", b"last", 5.0)
+        assert [payload for _, payload in server.calls] == [b"first", b"last"]
+    finally:
+        server.close()
+        await dialer.close()
 
 
-def test_sent_calls_are_not_withdrawn_with_the_queued_ones() -> None:
+@on_a_real_loop
+async def test_sent_calls_are_not_withdrawn_with_the_queued_ones() -> None:
     """While the stream of a new login starts, the old one still has calls in flight, which the server
     applies.
     """
-
-    async def scenario() -> None:
-        server = await Server().open()
-        dialer = TcpDialer()
-        replies: list[bytes | Unreachable] = []
-        try:
-            await dialer.call(server.address, "echo", b"first", 5.0)
-            dialer.start_call(server.address, "slow", b"out", 5.0, replies.append)
-            dialer.log_in_again()
-            dialer.start_call(server.address, "echo", b"waits", 5.0, replies.append)
-            dialer.withdraw_unsent(server.address)
-            (taken,) = replies
-            assert isinstance(taken, Unreachable) and not taken.was_sent
-            server.may_answer.set()
-            await dialer.call(server.address, "echo", b"last", 5.0)
-            while len(replies) < 2:
-                await asyncio.sleep(0.01)
-            assert replies[1] == b"\0out"
-            assert sorted(payload for _, payload in server.calls) == [b"first", b"last", b"out"]
-        finally:
-            server.close()
-            await dialer.close()
-
-    asyncio.run(scenario())
+    server = await Server().open()
+    dialer = TcpDialer()
+    replies: list[bytes | Unreachable] = []
+    try:
+        await dialer.call(server.address, "echo", b"first", 5.0)
+        dialer.start_call(server.address, "slow", b"out", 5.0, replies.append)
+        dialer.log_in_again()
+        dialer.start_call(server.address, "echo", b"waits", 5.0, replies.append)
+        dialer.withdraw_unsent(server.address)
+        (taken,) = replies
+        assert isinstance(taken, Unreachable) and not taken.was_sent
+        server.may_answer.set()
+        await dialer.call(server.address, "echo", b"last", 5.0)
+        while len(replies) < 2:
+            await asyncio.sleep(0.01)
+        assert replies[1] == b"\0out"
+        assert sorted(payload for _, payload in server.calls) == [b"first", b"last", b"out"]
+    finally:
+        server.close()
+        await dialer.close()
 
 
 # The network has no delay. Otherwise a call could time out while it waits for one more rejection, and its
@@ -257,26 +250,23 @@ async def test_a_transaction_that_only_probes_an_unresponsive_host_ends_at_its_d
     assert now() - began == pytest.approx(1.01)
 
 
-def test_a_long_queue_rejects_only_writes_that_were_never_sent() -> None:
+@on_a_real_loop
+async def test_a_long_queue_rejects_only_writes_that_were_never_sent() -> None:
     """A write whose outcome is unknown may have been applied, so it must not be reported as rejected."""
-
-    async def scenario() -> None:
-        refused: list[Operation] = []
-        table = SimpleNamespace(shed=lambda operation, why, at: refused.append(operation))
-        owner = SimpleNamespace(operations=table)
-        batcher = Batcher(
-            owner, 1, frames.WRITE, None, Random(1), ReplicaSelector(Random(1), "kv.write"), BatcherOptions()
-        )
-        batcher.flow.shed_threshold, batcher.flow.throughput, batcher.flow.expected_latency = 0, 1.0, 10.0
-        batcher._is_flush_scheduled = True
-        soon = asyncio.get_running_loop().time() + 1.0
-        new, in_doubt = (Operation(frames.PUT, b"k", b"v", soon, asyncio.Future()) for _ in range(2))
-        Session(b"clerk", 1).assign_numbers([in_doubt])
-        batcher.enqueue(new)
-        batcher.enqueue(in_doubt)
-        assert refused == [new] and list(batcher.queue) == [in_doubt]
-
-    asyncio.run(scenario())
+    refused: list[Operation] = []
+    table = SimpleNamespace(shed=lambda operation, why, at: refused.append(operation))
+    owner = SimpleNamespace(operations=table)
+    batcher = Batcher(
+        owner, 1, frames.WRITE, None, Random(1), ReplicaSelector(Random(1), "kv.write"), BatcherOptions()
+    )
+    batcher.flow.shed_threshold, batcher.flow.throughput, batcher.flow.expected_latency = 0, 1.0, 10.0
+    batcher._is_flush_scheduled = True
+    soon = asyncio.get_running_loop().time() + 1.0
+    new, in_doubt = (Operation(frames.PUT, b"k", b"v", soon, asyncio.Future()) for _ in range(2))
+    Session(b"clerk", 1).assign_numbers([in_doubt])
+    batcher.enqueue(new)
+    batcher.enqueue(in_doubt)
+    assert refused == [new] and list(batcher.queue) == [in_doubt]
 
 
 @in_world(groups=(1,), replicas=3, controllers=1, shards=1)

@@ -13,7 +13,7 @@ from shardkv.wire.kv.frames import ABANDON
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import DONE, LATE, LOST, MUTE, OneGroup, operations
 from tests.helpers.cases import cases
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 
 # ---- The order of one clerk's writes
@@ -21,51 +21,48 @@ from tests.sim.world import World, in_world
 
 @pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(40), fast=10))
-def test_writes_of_one_clerk_to_a_key_end_in_order(seed: int) -> None:
+@in_virtual_time
+async def test_writes_of_one_clerk_to_a_key_end_in_order(seed: int) -> None:
     """Frames have all sizes, and may be lost, rejected or duplicated late."""
-
-    async def main() -> None:
-        rng = Random(seed)
-        group = OneGroup(shards=rng.choice([1, 3]))
-        kinds: list[str | Code] = [
-            DONE,
-            DONE,
-            LOST,
-            MUTE,
-            LATE,
-            Code.BUSY,
-            Code.RETRY,
-            Code.NOT_LEADER,
-            Code.STOPPED,
-        ]
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=rng, timeout=60) as clerk:
-            await clerk.put("first", "of all")
-            group.fate = lambda frame: rng.choice(kinds)
-            calls: list[Awaitable[object]] = []
-            expected: dict[str, str] = {}
-            for n in range(300):
-                key = rng.choice("ABab")
-                if rng.random() < 0.2:
-                    calls.append(asyncio.ensure_future(clerk.put(key, f"{n};")))
-                    expected[key] = f"{n};"
-                else:
-                    calls.append(asyncio.ensure_future(clerk.append(key, f"{n};")))
-                    expected[key] = expected.get(key, "") + f"{n};"
-                if rng.random() < 0.3:
-                    await asyncio.sleep(rng.choice([0, 0, 0.001]))
-                if group.late and rng.random() < 0.5:
-                    group.arrive(group.late.pop(rng.randrange(len(group.late))))
-            await asyncio.gather(*calls)
-            for frame in group.late:
-                group.arrive(frame)
-            for key, value in expected.items():
-                assert group.value(key.encode()) == value.encode()
-            core = clerk._core
-            assert not core.operations.outstanding and not core.operations.last_writes
-            for session in core.operations._sessions.values():
-                assert not session._outstanding and not session._done
-
-    run(main())
+    rng = Random(seed)
+    group = OneGroup(shards=rng.choice([1, 3]))
+    kinds: list[str | Code] = [
+        DONE,
+        DONE,
+        LOST,
+        MUTE,
+        LATE,
+        Code.BUSY,
+        Code.RETRY,
+        Code.NOT_LEADER,
+        Code.STOPPED,
+    ]
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=rng, timeout=60) as clerk:
+        await clerk.put("first", "of all")
+        group.fate = lambda frame: rng.choice(kinds)
+        calls: list[Awaitable[object]] = []
+        expected: dict[str, str] = {}
+        for n in range(300):
+            key = rng.choice("ABab")
+            if rng.random() < 0.2:
+                calls.append(asyncio.ensure_future(clerk.put(key, f"{n};")))
+                expected[key] = f"{n};"
+            else:
+                calls.append(asyncio.ensure_future(clerk.append(key, f"{n};")))
+                expected[key] = expected.get(key, "") + f"{n};"
+            if rng.random() < 0.3:
+                await asyncio.sleep(rng.choice([0, 0, 0.001]))
+            if group.late and rng.random() < 0.5:
+                group.arrive(group.late.pop(rng.randrange(len(group.late))))
+        await asyncio.gather(*calls)
+        for frame in group.late:
+            group.arrive(frame)
+        for key, value in expected.items():
+            assert group.value(key.encode()) == value.encode()
+        core = clerk._core
+        assert not core.operations.outstanding and not core.operations.last_writes
+        for session in core.operations._sessions.values():
+            assert not session._outstanding and not session._done
 
 
 @against_one_group
@@ -150,7 +147,8 @@ async def test_a_cancelled_write_that_was_not_sent_is_dropped(group: OneGroup, c
 
 
 @pytest.mark.parametrize("refusal", [None, Code.OUT_OF_SPACE, Code.DENIED])
-def test_an_attempt_that_arrives_after_its_write_was_abandoned_is_not_applied(
+@in_virtual_time
+async def test_an_attempt_that_arrives_after_its_write_was_abandoned_is_not_applied(
     refusal: Code | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This also holds if an older write holds back the low-water mark, which would otherwise reject the
@@ -158,29 +156,26 @@ def test_an_attempt_that_arrives_after_its_write_was_abandoned_is_not_applied(
     """
     monkeypatch.setattr(Session, "finish", lambda self, seqs: None)
 
-    async def main() -> None:
-        group = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
-            await clerk.put("first", "of all")
-            if refusal is None:
-                group.fate = lambda frame: LATE
-                with pytest.raises(TimeoutError):
-                    async with asyncio.timeout(0.05):
-                        await clerk.put("k", "given up")
-            else:
-                group.fate = fates(LATE, refusal)
-                with pytest.raises(OutcomeUnknown):
+    group = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        await clerk.put("first", "of all")
+        if refusal is None:
+            group.fate = lambda frame: LATE
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.05):
                     await clerk.put("k", "given up")
-            late = [frame for frame in group.late if b"given up" in frame]
-            group.fate = lambda frame: DONE
-            await clerk.put("k", "later")
-            assert late
-            for frame in late:
-                group.arrive(frame)
-            assert group.value(b"k") == b"later"
-            assert any(kind == ABANDON for frame in group.frames for kind, *_ in operations(frame))
-
-    run(main())
+        else:
+            group.fate = fates(LATE, refusal)
+            with pytest.raises(OutcomeUnknown):
+                await clerk.put("k", "given up")
+        late = [frame for frame in group.late if b"given up" in frame]
+        group.fate = lambda frame: DONE
+        await clerk.put("k", "later")
+        assert late
+        for frame in late:
+            group.arrive(frame)
+        assert group.value(b"k") == b"later"
+        assert any(kind == ABANDON for frame in group.frames for kind, *_ in operations(frame))
 
 
 @against_one_group

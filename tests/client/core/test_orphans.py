@@ -110,57 +110,52 @@ LATER = {
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["timeout", "cancelled"])
 @pytest.mark.parametrize("earlier", cases(list(EARLIER), fast=2))
 @pytest.mark.costly
-def test_a_delayed_write_does_not_land_after_a_later_call(earlier, is_cancelled):
-    @in_world(**TWO_GROUPS)
-    async def scenario(world):
-        await world.wait_for_levels()
-        clerk = world.clerk(timeout=30)
-        for name, later in LATER.items():
-            await clerk.atomic().put(KEY, "first").put(FAR_KEY, "").commit()
-            await asyncio.sleep(1)
-            # The frames of the later calls pass, so they would overtake the earlier call if they did not wait.
-            deliver = hold_requests(world, is_from_earlier_call)
-            with pytest.raises(TimeoutError if is_cancelled else OutcomeUnknown):
-                async with asyncio.timeout(0.5 if is_cancelled else None):
-                    await EARLIER[earlier](clerk, 1)
-            asyncio.get_running_loop().call_later(3, deliver)
-            expected = await later(clerk)
-            await asyncio.sleep(10)
-            assert await clerk.get(KEY) == expected, name
-
-    scenario()
+@in_world(**TWO_GROUPS)
+async def test_a_delayed_write_does_not_land_after_a_later_call(world, *, earlier, is_cancelled):
+    await world.wait_for_levels()
+    clerk = world.clerk(timeout=30)
+    for name, later in LATER.items():
+        await clerk.atomic().put(KEY, "first").put(FAR_KEY, "").commit()
+        await asyncio.sleep(1)
+        # The frames of the later calls pass, so they would overtake the earlier call if they did not wait.
+        deliver = hold_requests(world, is_from_earlier_call)
+        with pytest.raises(TimeoutError if is_cancelled else OutcomeUnknown):
+            async with asyncio.timeout(0.5 if is_cancelled else None):
+                await EARLIER[earlier](clerk, 1)
+        asyncio.get_running_loop().call_later(3, deliver)
+        expected = await later(clerk)
+        await asyncio.sleep(10)
+        assert await clerk.get(KEY) == expected, name
 
 
 @pytest.mark.parametrize("is_inherited", [False, True], ids=["own", "inherited"])
-def test_a_transaction_is_still_followed_after_the_program_has_cancelled_all_tasks(is_inherited):
+@in_world(**TWO_GROUPS)
+async def test_a_transaction_is_still_followed_after_the_program_has_cancelled_all_tasks(
+    world, *, is_inherited
+):
     """`asyncio.run` cancels them too, before the core is closed and lists its unresolved writes."""
-
-    @in_world(**TWO_GROUPS)
-    async def scenario(world):
-        await world.wait_for_levels()
-        clerk = world.clerk(timeout=30)
-        await clerk.atomic().put(KEY, "first").put(FAR_KEY, "").commit()
-        await asyncio.sleep(1)
-        deliver = hold_requests(world, is_from_earlier_call)
-        with (
-            patch.object(Coordinator, "_try_fast_path", return_value=False),  # That path has no task.
-            pytest.raises(OutcomeUnknown),
-        ):
-            await EARLIER["two groups"](clerk, 1)
-        if is_inherited:
-            await clerk.close()
-            ended, clerk = clerk._core, world.clerk(timeout=30)
-            clerk._core.adopt(ended.unresolved_writes())
-            await asyncio.sleep(0.5)
-        assert cancel_clerk_tasks()
-        await asyncio.sleep(0.1)
-        assert len(clerk._core.unresolved_writes()) == 1
-        asyncio.get_running_loop().call_later(2, deliver)
-        await clerk.put(KEY, "new")
-        await asyncio.sleep(10)
-        assert await clerk.get(KEY) == b"new" and not clerk._core.unresolved_writes()
-
-    scenario()
+    await world.wait_for_levels()
+    clerk = world.clerk(timeout=30)
+    await clerk.atomic().put(KEY, "first").put(FAR_KEY, "").commit()
+    await asyncio.sleep(1)
+    deliver = hold_requests(world, is_from_earlier_call)
+    with (
+        patch.object(Coordinator, "_try_fast_path", return_value=False),  # That path has no task.
+        pytest.raises(OutcomeUnknown),
+    ):
+        await EARLIER["two groups"](clerk, 1)
+    if is_inherited:
+        await clerk.close()
+        ended, clerk = clerk._core, world.clerk(timeout=30)
+        clerk._core.adopt(ended.unresolved_writes())
+        await asyncio.sleep(0.5)
+    assert cancel_clerk_tasks()
+    await asyncio.sleep(0.1)
+    assert len(clerk._core.unresolved_writes()) == 1
+    asyncio.get_running_loop().call_later(2, deliver)
+    await clerk.put(KEY, "new")
+    await asyncio.sleep(10)
+    assert await clerk.get(KEY) == b"new" and not clerk._core.unresolved_writes()
 
 
 @in_world(**TWO_GROUPS)
@@ -221,21 +216,18 @@ async def test_a_delayed_page_does_not_reach_into_a_shard_that_was_merged_meanwh
 
 
 @pytest.mark.parametrize("fate", [LOST, Code.DENIED])
-def test_a_key_stays_guarded_while_the_outcome_cannot_be_asked_for(fate):
-    @against_one_group
-    async def scenario(group, clerk):
-        group.fate = lambda frame: LATE if b"unknown" in frame else fate
-        with pytest.raises(OutcomeUnknown):
-            await clerk.put("k", "unknown", timeout=0.1)
-        await asyncio.sleep(120)
-        with pytest.raises(DeadlineExceeded if fate == LOST else PermissionDenied):
-            await clerk.put("k", "waits")
-        group.fate = lambda frame: DONE
-        await clerk.put("k", "later")
-        group.arrive(group.late[0])
-        assert group.value(b"k") == b"later"
-
-    scenario()
+@against_one_group
+async def test_a_key_stays_guarded_while_the_outcome_cannot_be_asked_for(group, clerk, *, fate):
+    group.fate = lambda frame: LATE if b"unknown" in frame else fate
+    with pytest.raises(OutcomeUnknown):
+        await clerk.put("k", "unknown", timeout=0.1)
+    await asyncio.sleep(120)
+    with pytest.raises(DeadlineExceeded if fate == LOST else PermissionDenied):
+        await clerk.put("k", "waits")
+    group.fate = lambda frame: DONE
+    await clerk.put("k", "later")
+    group.arrive(group.late[0])
+    assert group.value(b"k") == b"later"
 
 
 @against_one_group
@@ -353,26 +345,23 @@ LATER_COMMANDS = [[["FLUSHDB"]], [["GETDEL", "j"]], multi(["GET", "j"]), [["SET"
 
 @pytest.mark.costly
 @pytest.mark.parametrize("commands", cases(LATER_COMMANDS, fast=3), ids=lambda commands: commands[0][0])
-def test_a_redis_command_follows_one_that_timed_out_in_a_shared_transaction(commands):
-    @in_world(groups=[1], shards=1, controllers=1, replicas=1)
-    async def scenario(world):
-        await world.wait_for_levels()
-        proxy = SimulatedProxy(world)
-        proxy.clerk.timeout, client = 4.0, proxy.connect()
-        await client("SET", "other", 0)
-        deliver_first = hold_requests(world, contains(b"first"))
-        first = asyncio.create_task(proxy.connect()("GETSET", "k", "first"))
-        await asyncio.sleep(0.1)
-        shared = asyncio.create_task(client.pipeline(multi(["GETDEL", "k"], ["GETSET", "j", "shared"])))
-        await asyncio.sleep(0.3)
-        deliver_first()
-        deliver = hold_requests(world, contains(b"shared"))
-        await first
-        assert kind_of((await shared)[-1]) == "-UNKNOWN"
-        asyncio.get_running_loop().call_later(0.2, deliver)
-        reply = (await client.pipeline(commands))[-1]
-        await asyncio.sleep(10)
-        expected = {"MULTI": isinstance(reply, list) and reply[0], "SET": b"7"}.get(commands[0][0])
-        assert await client("GET", "j") == expected
-
-    scenario()
+@in_world(groups=[1], shards=1, controllers=1, replicas=1)
+async def test_a_redis_command_follows_one_that_timed_out_in_a_shared_transaction(world, *, commands):
+    await world.wait_for_levels()
+    proxy = SimulatedProxy(world)
+    proxy.clerk.timeout, client = 4.0, proxy.connect()
+    await client("SET", "other", 0)
+    deliver_first = hold_requests(world, contains(b"first"))
+    first = asyncio.create_task(proxy.connect()("GETSET", "k", "first"))
+    await asyncio.sleep(0.1)
+    shared = asyncio.create_task(client.pipeline(multi(["GETDEL", "k"], ["GETSET", "j", "shared"])))
+    await asyncio.sleep(0.3)
+    deliver_first()
+    deliver = hold_requests(world, contains(b"shared"))
+    await first
+    assert kind_of((await shared)[-1]) == "-UNKNOWN"
+    asyncio.get_running_loop().call_later(0.2, deliver)
+    reply = (await client.pipeline(commands))[-1]
+    await asyncio.sleep(10)
+    expected = {"MULTI": isinstance(reply, list) and reply[0], "SET": b"7"}.get(commands[0][0])
+    assert await client("GET", "j") == expected

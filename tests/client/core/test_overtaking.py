@@ -22,7 +22,7 @@ from shardkv.wire.kv.versions import ANY_VERSION, pack_if_version
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import DONE, LOST, OneGroup, operations
 from tests.client.two_shards import HIGH, LOW, separate_shards
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.driven_machine import MAX_VALUE_BYTES, DrivenMachine, put
 from tests.state.one_machine import learn
 
@@ -227,26 +227,24 @@ def test_a_long_chain_with_expires_takes_linear_time(monkeypatch):
     assert len(checks) < 400
 
 
-def test_a_write_waits_for_a_transaction_that_starts_over_in_two_groups():
-    async def scenario():
-        group = OneGroup()
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
-            await clerk.get(LOW)  # This loads the shard map.
-            group.frames.clear()
+@in_virtual_time
+async def test_a_write_waits_for_a_transaction_that_starts_over_in_two_groups():
+    group = OneGroup()
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        await clerk.get(LOW)  # This loads the shard map.
+        group.frames.clear()
 
-            def lose_and_move(frame):
-                split = planner.split(group.config, 1, HIGH, 2)
-                group.config.apply(split)
-                group._log(learn(split))
-                clerk._core._router.config = group.config
-                separate_shards(clerk._core._router)
-                group.fate = lambda frame: DONE
-                return LOST
+        def lose_and_move(frame):
+            split = planner.split(group.config, 1, HIGH, 2)
+            group.config.apply(split)
+            group._log(learn(split))
+            clerk._core._router.config = group.config
+            separate_shards(clerk._core._router)
+            group.fate = lambda frame: DONE
+            return LOST
 
-            group.fate = lose_and_move
-            commit = clerk.atomic().append(LOW, "first ").append(HIGH, "first ").commit()
-            await asyncio.gather(commit, clerk.append(LOW, "second"))
-            assert kinds_by_frame(group)[0] == [frames.TRANSACT, frames.APPEND]
-            assert await clerk.get(LOW) == b"first second"
-
-    run(scenario())
+        group.fate = lose_and_move
+        commit = clerk.atomic().append(LOW, "first ").append(HIGH, "first ").commit()
+        await asyncio.gather(commit, clerk.append(LOW, "second"))
+        assert kinds_by_frame(group)[0] == [frames.TRANSACT, frames.APPEND]
+        assert await clerk.get(LOW) == b"first second"

@@ -29,6 +29,7 @@ from shardkv import BatchError, TypedJson
 from shardkv.client.namespace import type_schema
 from tests.client.both_clerks import both_clerks, done
 from tests.client.core.transport.lane_world import now, simulate
+from tests.helpers.runners import run_with
 from tests.server.four_shards import against_one_group
 
 pytestmark = pytest.mark.versions
@@ -318,35 +319,32 @@ def test_a_member_that_its_union_would_confuse_is_still_stored():
         (OLD, Task(), '{"kind":"task","madeOn":1}'),
     ],
 )
-def test_a_condition_matches_both_spellings_of_its_value(how, value, other, stored):
-    @against_one_group
-    async def scenario(group, clerk):
-        values = clerk.namespace("v/", codec=TypedJson(type(value)))
+@against_one_group
+async def test_a_condition_matches_both_spellings_of_its_value(group, clerk, *, how, value, other, stored):
+    values = clerk.namespace("v/", codec=TypedJson(type(value)))
 
-        async def replace(expected):
-            if how == "batch":
-                async with values.batch() as batch:
-                    for key in "abc":
-                        batch.cas(key, expected, other, ttl=60)
-                assert len(set(batch.results)) == 1
-                return batch.results[0]
-            atomic = values.atomic()
-            for key in "abc":
-                atomic.expect(key, expected).put(key, other, ttl=60)
-            is_done = bool(await getattr(atomic, how)())
-            assert atomic.unexpected == (None if is_done else b"v/a")
-            return is_done
+    async def replace(expected):
+        if how == "batch":
+            async with values.batch() as batch:
+                for key in "abc":
+                    batch.cas(key, expected, other, ttl=60)
+            assert len(set(batch.results)) == 1
+            return batch.results[0]
+        atomic = values.atomic()
+        for key in "abc":
+            atomic.expect(key, expected).put(key, other, ttl=60)
+        is_done = bool(await getattr(atomic, how)())
+        assert atomic.unexpected == (None if is_done else b"v/a")
+        return is_done
 
-        await clerk.put("v/a", stored)
-        await values.put("b", value)
-        await clerk.put("v/c", stored)
-        assert not await replace(other)
-        assert await replace(await values.get("a"))
-        assert not await replace(value)
-        assert [found async for _, found in values.scan()] == [other] * 3
-        assert await values.ttl("a") <= 60
-
-    scenario()
+    await clerk.put("v/a", stored)
+    await values.put("b", value)
+    await clerk.put("v/c", stored)
+    assert not await replace(other)
+    assert await replace(await values.get("a"))
+    assert not await replace(value)
+    assert [found async for _, found in values.scan()] == [other] * 3
+    assert await values.ttl("a") <= 60
 
 
 @against_one_group
@@ -375,17 +373,15 @@ async def test_a_batch_matches_the_other_spelling_up_to_the_largest_value(group,
     assert batch.results == [False, True]
 
 
-def test_a_batch_with_many_conditions_on_an_unavailable_key_ends_by_its_timeout():
-    async def scenario(world, clerk):
-        world.kill(world.of(2)[0])
-        began = now()
-        with pytest.raises(BatchError, match="5 were done"):
-            async with clerk.namespace("", codec=TypedJson(Wallet)).batch() as batch:
-                for key in "az" * 5:
-                    batch.cas(key, Wallet(), Wallet())
-        assert now() - began < clerk.timeout + 0.5
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_batch_with_many_conditions_on_an_unavailable_key_ends_by_its_timeout(world, clerk):
+    world.kill(world.of(2)[0])
+    began = now()
+    with pytest.raises(BatchError, match="5 were done"):
+        async with clerk.namespace("", codec=TypedJson(Wallet)).batch() as batch:
+            for key in "az" * 5:
+                batch.cas(key, Wallet(), Wallet())
+    assert now() - began < clerk.timeout + 0.5
 
 
 @against_one_group

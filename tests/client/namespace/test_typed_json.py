@@ -229,13 +229,10 @@ def test_a_loss_is_found_although_the_model_compares_only_its_id(container) -> N
 
 
 @pytest.mark.parametrize("change", ['"name": "Ada"', '"api_key": "hunter2"'])
-def test_cas_sees_a_change_that_the_models_equality_ignores(change) -> None:
-    @against_one_group
-    async def scenario(group, clerk) -> None:
-        await clerk.put("users/1", f'{{"id": 1, {change}}}')
-        assert not await clerk.namespace("users/", codec=TypedJson(User)).cas("1", User(id=1), User(id=2))
-
-    scenario()
+@against_one_group
+async def test_cas_sees_a_change_that_the_models_equality_ignores(group, clerk, *, change) -> None:
+    await clerk.put("users/1", f'{{"id": 1, {change}}}')
+    assert not await clerk.namespace("users/", codec=TypedJson(User)).cas("1", User(id=1), User(id=2))
 
 
 @against_one_group

@@ -352,42 +352,39 @@ def test_dropped_records_without_weak_references_are_forgotten():
 
 @pytest.mark.parametrize("deletes_first", [False, True])
 @pytest.mark.parametrize("writer", ["transaction", "atomic", "batch", "job"])
-def test_a_copy_does_not_move_a_record_that_was_read_partly(writer, deletes_first):
-    @against_one_group
-    async def scenario(group, clerk):
-        old, new = (clerk.namespace(prefix, codec=TypedJson(Plain)) for prefix in ("old/", "new/"))
+@against_one_group
+async def test_a_copy_does_not_move_a_record_that_was_read_partly(group, clerk, *, writer, deletes_first):
+    old, new = (clerk.namespace(prefix, codec=TypedJson(Plain)) for prefix in ("old/", "new/"))
 
-        async def move(target, source):
-            copy = replace(await source.get("k"), logins=2)
-            if deletes_first:
-                old.within(target).delete("k")
-            if writer == "job":
-                await clerk.queue("q", codec=TypedJson(Plain)).put(copy, within=target)
-            else:
-                new.within(target).put("k", copy)
+    async def move(target, source):
+        copy = replace(await source.get("k"), logins=2)
+        if deletes_first:
             old.within(target).delete("k")
+        if writer == "job":
+            await clerk.queue("q", codec=TypedJson(Plain)).put(copy, within=target)
+        else:
+            new.within(target).put("k", copy)
+        old.within(target).delete("k")
 
-        async def commit():
-            if writer == "batch":
-                async with clerk.batch() as batch:
-                    await move(batch, old)
-            elif writer == "atomic":
-                with closing(clerk.atomic()) as atomic:
-                    await move(atomic, old)
-                    await atomic.commit()
-            else:
-                async with clerk.transaction() as tx:
-                    await move(tx, old.within(tx))
+    async def commit():
+        if writer == "batch":
+            async with clerk.batch() as batch:
+                await move(batch, old)
+        elif writer == "atomic":
+            with closing(clerk.atomic()) as atomic:
+                await move(atomic, old)
+                await atomic.commit()
+        else:
+            async with clerk.transaction() as tx:
+                await move(tx, old.within(tx))
 
-        await clerk.put("old/k", NEWER)
-        with refused():
-            await commit()
-        assert await clerk.get("old/k") == NEWER
-        await clerk.put("old/k", '{"logins":1}')
+    await clerk.put("old/k", NEWER)
+    with refused():
         await commit()
-        assert not await old.exists("k")
-
-    scenario()
+    assert await clerk.get("old/k") == NEWER
+    await clerk.put("old/k", '{"logins":1}')
+    await commit()
+    assert not await old.exists("k")
 
 
 @against_one_group

@@ -111,77 +111,68 @@ async def seconds_to_take(queue, **options):
     ("seconds", "count", "takes_turns"),
     [(SLOW, 101, True), (SLOW, 100, False), (SEARCH.slow_attempt_seconds, 101, False)],
 )
-def test_only_a_slow_loss_beyond_the_widest_scan_makes_a_worker_take_turns(seconds, count, takes_turns):
-    @in_small_world
-    async def scenario(world):
-        queue = world.clerk().queue("q")
-        line = line_of(queue)
-        async with line.turn(1, inf), line.turn(count - 1, inf):
-            line.record_loss(seconds, spread=MAX_TAKE / 100)
-        await hold_turn(world)
-        assert (await seconds_to_take(queue, wait=1, timeout=1) > AT_ONCE) == takes_turns
-
-    scenario()
+@in_small_world
+async def test_only_a_slow_loss_beyond_the_widest_scan_makes_a_worker_take_turns(
+    world, *, seconds, count, takes_turns
+):
+    queue = world.clerk().queue("q")
+    line = line_of(queue)
+    async with line.turn(1, inf), line.turn(count - 1, inf):
+        line.record_loss(seconds, spread=MAX_TAKE / 100)
+    await hold_turn(world)
+    assert (await seconds_to_take(queue, wait=1, timeout=1) > AT_ONCE) == takes_turns
 
 
 @pytest.mark.parametrize(
     ("wait", "losses", "expected"),
     [(0, 1, 0), (0.2, 1, 0.2), (0, 2, 0.5), (2, 2, 2), (None, 1, SEARCH.crowded_seconds)],
 )
-def test_a_call_whose_turn_does_not_come_takes_a_job_without_it(wait, losses, expected):
-    @in_small_world
-    async def scenario(world):
-        await hold_turn(world)
-        queue = await crowded_queue(world, losses)
-        assert expected <= await seconds_to_take(queue, wait=wait, timeout=1) < expected + AT_ONCE
-        assert not line_of(queue)._client.places
-
-    scenario()
+@in_small_world
+async def test_a_call_whose_turn_does_not_come_takes_a_job_without_it(world, *, wait, losses, expected):
+    await hold_turn(world)
+    queue = await crowded_queue(world, losses)
+    assert expected <= await seconds_to_take(queue, wait=wait, timeout=1) < expected + AT_ONCE
+    assert not line_of(queue)._client.places
 
 
 @pytest.mark.parametrize(
     ("wait", "losses", "job_count", "seconds"), [(0, 1, 1, 0.5), (0, inf, 0, 0.5), (2, inf, 0, 2)]
 )
-def test_a_call_whose_turn_does_not_come_competes_for_the_jobs_of_its_wait(wait, losses, job_count, seconds):
+@in_small_world
+async def test_a_call_whose_turn_does_not_come_competes_for_the_jobs_of_its_wait(
+    world, *, wait, losses, job_count, seconds
+):
     """An empty result after one conflict would end a loop that drains the queue."""
+    await hold_turn(world)
+    queue, rival = await crowded_queue(world, losses=2), world.clerk().queue("q")
+    loser = worker_of(queue)
+    read, lost_jobs = loser._read, []
 
-    @in_small_world
-    async def scenario(world):
-        await hold_turn(world)
-        queue, rival = await crowded_queue(world, losses=2), world.clerk().queue("q")
-        loser = worker_of(queue)
-        read, lost_jobs = loser._read, []
+    async def read_and_lose(batch, timeout):
+        candidates = await read(batch, timeout)
+        if len(lost_jobs) < losses:
+            lost_jobs.extend(await rival.take())
+            await rival.put(b"")
+        return candidates
 
-        async def read_and_lose(batch, timeout):
-            candidates = await read(batch, timeout)
-            if len(lost_jobs) < losses:
-                lost_jobs.extend(await rival.take())
-                await rival.put(b"")
-            return candidates
-
-        loser._read = read_and_lose
-        await rival.put(b"")
-        began = world_time()
-        assert len(await queue.take(wait=wait, timeout=1)) == job_count
-        assert seconds <= world_time() - began < seconds + AT_ONCE
-
-    scenario()
+    loser._read = read_and_lose
+    await rival.put(b"")
+    began = world_time()
+    assert len(await queue.take(wait=wait, timeout=1)) == job_count
+    assert seconds <= world_time() - began < seconds + AT_ONCE
 
 
 @pytest.mark.parametrize("timeout", [0.3, 2, 10])
-def test_the_wait_for_a_turn_counts_towards_the_timeout_if_the_group_is_silent(timeout):
-    @in_small_world
-    async def scenario(world):
-        queue = await crowded_queue(world, losses=2)
-        await queue.size()
-        world.of(1)[0].host.pause()
-        began = world_time()
-        with pytest.raises(DeadlineExceeded):
-            await queue.take(wait=0, timeout=timeout)
-        assert 0.9 * timeout <= world_time() - began <= timeout + 0.11
-        world.of(1)[0].host.resume()
-
-    scenario()
+@in_small_world
+async def test_the_wait_for_a_turn_counts_towards_the_timeout_if_the_group_is_silent(world, *, timeout):
+    queue = await crowded_queue(world, losses=2)
+    await queue.size()
+    world.of(1)[0].host.pause()
+    began = world_time()
+    with pytest.raises(DeadlineExceeded):
+        await queue.take(wait=0, timeout=timeout)
+    assert 0.9 * timeout <= world_time() - began <= timeout + 0.11
+    world.of(1)[0].host.resume()
 
 
 @pytest.mark.parametrize(("waited", "left"), [(0, 10), (0.01, 9.5), (0.5, 9.5), (0.51, 9), (5, 5), (7, 5)])
@@ -209,21 +200,18 @@ async def test_a_worker_stops_taking_turns_after_a_while(world):
     ("delay", "round_trip", "takes_turns"),
     [(SEARCH.settle_seconds, 0.05, True), (SEARCH.settle_seconds, 0.07, False), (2, 0.07, True)],
 )
-def test_a_worker_stops_taking_turns_if_the_four_round_trips_of_a_late_turn_are_slow(
-    delay, round_trip, takes_turns
+@in_small_world
+async def test_a_worker_stops_taking_turns_if_the_four_round_trips_of_a_late_turn_are_slow(
+    world, *, delay, round_trip, takes_turns
 ):
-    @in_small_world
-    async def scenario(world):
-        queue = await crowded_queue(world)
-        await asyncio.sleep(delay)
-        await queue.put(b"")
-        world.network.distance = lambda source, target: round_trip / 2
-        await queue.finish(*await queue.take())
-        world.network.distance = lambda source, target: 0.0
-        await hold_turn(world)
-        assert (await seconds_to_take(queue, wait=1, timeout=1) > AT_ONCE) == takes_turns
-
-    scenario()
+    queue = await crowded_queue(world)
+    await asyncio.sleep(delay)
+    await queue.put(b"")
+    world.network.distance = lambda source, target: round_trip / 2
+    await queue.finish(*await queue.take())
+    world.network.distance = lambda source, target: 0.0
+    await hold_turn(world)
+    assert (await seconds_to_take(queue, wait=1, timeout=1) > AT_ONCE) == takes_turns
 
 
 @in_small_world
@@ -251,18 +239,15 @@ async def test_a_worker_that_finds_no_job_passes_its_turn_on(world):
 
 
 @pytest.mark.parametrize("closes_clerk", [False, True])
-def test_closing_ends_the_wait_for_a_turn(closes_clerk):
-    @in_small_world
-    async def scenario(world):
-        await hold_turn(world)
-        queue = await crowded_queue(world)
-        call = asyncio.create_task(queue.take())
-        await asyncio.sleep(AT_ONCE)
-        await (queue._clerk if closes_clerk else queue).close()
-        with pytest.raises(ClerkClosed):
-            await asyncio.wait_for(call, AT_ONCE)
-
-    scenario()
+@in_small_world
+async def test_closing_ends_the_wait_for_a_turn(world, *, closes_clerk):
+    await hold_turn(world)
+    queue = await crowded_queue(world)
+    call = asyncio.create_task(queue.take())
+    await asyncio.sleep(AT_ONCE)
+    await (queue._clerk if closes_clerk else queue).close()
+    with pytest.raises(ClerkClosed):
+        await asyncio.wait_for(call, AT_ONCE)
 
 
 def test_a_worker_takes_jobs_if_the_line_fails(monkeypatch):

@@ -73,7 +73,10 @@ def methods(requests):
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("get_jobs", "delay"), [(take, 4), (wait_and_take, 0)])
-def test_a_job_costs_fifty_idle_workers_at_most_three_times_the_requests_of_one(get_jobs, delay) -> None:
+@in_small_world
+async def test_a_job_costs_fifty_idle_workers_at_most_three_times_the_requests_of_one(
+    world: World, *, get_jobs, delay
+) -> None:
     async def requests_per_job(world, crew, jobs=30):
         with count_requests(world) as requests:
             for _ in range(jobs):
@@ -83,26 +86,19 @@ def test_a_job_costs_fifty_idle_workers_at_most_three_times_the_requests_of_one(
                 await crew.takers.get()
         return len(methods(requests)) / jobs
 
-    @in_small_world
-    async def scenario(world: World) -> None:
-        crew = Crew(world, get_jobs, ttl=15)
-        alone = await requests_per_job(world, await crew.add(1))
-        together = await requests_per_job(world, await crew.add(49))
-        assert together <= 3 * alone
-
-    scenario()
+    crew = Crew(world, get_jobs, ttl=15)
+    alone = await requests_per_job(world, await crew.add(1))
+    together = await requests_per_job(world, await crew.add(49))
+    assert together <= 3 * alone
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("get_jobs", [take, wait_and_take])
-def test_jobs_go_round_the_idle_workers_which_keep_their_places(get_jobs) -> None:
-    @in_small_world
-    async def scenario(world: World) -> None:
-        crew = await Crew(world, get_jobs, ttl=3).add(3)
-        await asyncio.sleep(5)
-        assert [await crew.taker_of_a_job() for _ in range(6)] == [0, 1, 2, 0, 1, 2]
-
-    scenario()
+@in_small_world
+async def test_jobs_go_round_the_idle_workers_which_keep_their_places(world: World, *, get_jobs) -> None:
+    crew = await Crew(world, get_jobs, ttl=3).add(3)
+    await asyncio.sleep(5)
+    assert [await crew.taker_of_a_job() for _ in range(6)] == [0, 1, 2, 0, 1, 2]
 
 
 @pytest.mark.costly
@@ -164,28 +160,27 @@ async def test_only_one_worker_wakes_for_a_delayed_job(world: World) -> None:
         ("paused", 8, 4),
     ],
 )
-def test_the_last_worker_takes_over_and_is_not_delayed_afterwards(fate, others, delay) -> None:
-    @in_small_world
-    async def scenario(world: World) -> None:
-        crew = await Crew(world).add(others + 1)
-        for number, clerk in enumerate(crew.clerks[:others]):
-            match fate:
-                case "clerk closed":
-                    await clerk.close()
-                    await asyncio.wait_for(crew.tasks[number], AT_ONCE)
-                case "queue closed":
-                    await crew.queues[number].close()
-                case "busy elsewhere":
-                    crew.tasks[number].cancel()
-                case "killed":
-                    await world.kill_clerk(clerk)
-                case "paused":
-                    world.network.isolate(world.host_of(clerk).name, list(world.processes))
-        assert await crew.taker_of_a_job(within=delay + AT_ONCE) == others
-        assert await crew.taker_of_a_job() == others
-        world.network.heal()
-
-    scenario()
+@in_small_world
+async def test_the_last_worker_takes_over_and_is_not_delayed_afterwards(
+    world: World, *, fate, others, delay
+) -> None:
+    crew = await Crew(world).add(others + 1)
+    for number, clerk in enumerate(crew.clerks[:others]):
+        match fate:
+            case "clerk closed":
+                await clerk.close()
+                await asyncio.wait_for(crew.tasks[number], AT_ONCE)
+            case "queue closed":
+                await crew.queues[number].close()
+            case "busy elsewhere":
+                crew.tasks[number].cancel()
+            case "killed":
+                await world.kill_clerk(clerk)
+            case "paused":
+                world.network.isolate(world.host_of(clerk).name, list(world.processes))
+    assert await crew.taker_of_a_job(within=delay + AT_ONCE) == others
+    assert await crew.taker_of_a_job() == others
+    world.network.heal()
 
 
 @in_small_world

@@ -40,24 +40,21 @@ async def test_a_call_that_begins_to_wait_during_the_first_scan_notices_a_later_
 
 
 @pytest.mark.parametrize("cancelled", ["leader", "follower", None])
-def test_a_call_that_is_cancelled_during_a_shared_scan_wakes_a_waiting_call(cancelled):
-    @in_small_world
-    async def scenario(world):
-        queue = world.clerk().queue("work", ttl=TTL)
-        # The watch reports the jobs before the scan begins, so it cannot be what wakes the waiting call.
-        assert await queue.take(wait=1) == []
-        await asyncio.gather(queue.put(b"1"), queue.put(b"2"))
-        await asyncio.sleep(0.1)
-        calls = {role: asyncio.create_task(queue.take(wait=0)) for role in ("leader", "follower")}
-        await asyncio.sleep(SCAN_SECONDS / 4)
-        waiting = asyncio.create_task(queue.wait(10))
-        await asyncio.sleep(SCAN_SECONDS / 4)
-        if cancelled:
-            calls.pop(cancelled).cancel()
-        await asyncio.sleep(SCAN_SECONDS / 4)
-        assert waiting.done() is (cancelled is not None)
-        waiting.cancel()
-        batches = [*await asyncio.gather(*calls.values()), await queue.take(wait=0)]
-        assert sorted(job.payload for batch in batches for job in batch) == [b"1", b"2"]
-
-    scenario()
+@in_small_world
+async def test_a_call_that_is_cancelled_during_a_shared_scan_wakes_a_waiting_call(world, *, cancelled):
+    queue = world.clerk().queue("work", ttl=TTL)
+    # The watch reports the jobs before the scan begins, so it cannot be what wakes the waiting call.
+    assert await queue.take(wait=1) == []
+    await asyncio.gather(queue.put(b"1"), queue.put(b"2"))
+    await asyncio.sleep(0.1)
+    calls = {role: asyncio.create_task(queue.take(wait=0)) for role in ("leader", "follower")}
+    await asyncio.sleep(SCAN_SECONDS / 4)
+    waiting = asyncio.create_task(queue.wait(10))
+    await asyncio.sleep(SCAN_SECONDS / 4)
+    if cancelled:
+        calls.pop(cancelled).cancel()
+    await asyncio.sleep(SCAN_SECONDS / 4)
+    assert waiting.done() is (cancelled is not None)
+    waiting.cancel()
+    batches = [*await asyncio.gather(*calls.values()), await queue.take(wait=0)]
+    assert sorted(job.payload for batch in batches for job in batch) == [b"1", b"2"]

@@ -107,21 +107,18 @@ async def test_puts_that_overlap_have_no_order(world: World) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("count", [JOBS_PER_COMMIT, JOBS_PER_COMMIT + 1, 3 * JOBS_PER_COMMIT])
-def test_a_large_batch_is_taken_renewed_and_finished(count: int) -> None:
-    @in_small_world
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        queue = clerk.queue("q", ttl=TTL)
-        async with clerk.batch() as batch:
-            await put_numbers(queue, count, within=batch)
-        jobs = await queue.take(MAX_TAKE)
-        assert payloads(jobs) == [b"%d" % number for number in range(count)]
-        await asyncio.sleep(2 * TTL)
-        assert (await queue.stats()).running == count
-        await queue.finish(*jobs)
-        assert await clerk.count(prefix="q/") == 0
-
-    scenario()
+@in_small_world
+async def test_a_large_batch_is_taken_renewed_and_finished(world: World, *, count: int) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=TTL)
+    async with clerk.batch() as batch:
+        await put_numbers(queue, count, within=batch)
+    jobs = await queue.take(MAX_TAKE)
+    assert payloads(jobs) == [b"%d" % number for number in range(count)]
+    await asyncio.sleep(2 * TTL)
+    assert (await queue.stats()).running == count
+    await queue.finish(*jobs)
+    assert await clerk.count(prefix="q/") == 0
 
 
 @in_small_world
@@ -479,29 +476,26 @@ async def test_an_outage_ends_a_wait_only_at_its_start_or_its_end(world: World) 
 
 
 @pytest.mark.parametrize("claimed", [SEARCH.few_claims, SEARCH.few_claims + 1])
-def test_scans_skip_claimed_jobs_if_there_are_many(claimed: int) -> None:
-    @in_small_world
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        busy, queue = clerk.queue("q", ttl=20), world.clerk().queue("q", ttl=20)
-        async with clerk.batch() as batch:
-            await put_numbers(busy, claimed, within=batch)
-        held = await busy.take(claimed)
-        await asyncio.sleep(1)
-        assert await queue.take(wait=0) == []
-        await queue.put("new")
-        with count_scans() as scans:
-            new = await queue.take(wait=0)
-        begins_at_head = scans.call_args_list[0].args[1] == b"q/jobs/"
-        assert payloads(new) == [b"new"] and begins_at_head == (claimed == SEARCH.few_claims)
+@in_small_world
+async def test_scans_skip_claimed_jobs_if_there_are_many(world: World, *, claimed: int) -> None:
+    clerk = world.clerk()
+    busy, queue = clerk.queue("q", ttl=20), world.clerk().queue("q", ttl=20)
+    async with clerk.batch() as batch:
+        await put_numbers(busy, claimed, within=batch)
+    held = await busy.take(claimed)
+    await asyncio.sleep(1)
+    assert await queue.take(wait=0) == []
+    await queue.put("new")
+    with count_scans() as scans:
+        new = await queue.take(wait=0)
+    begins_at_head = scans.call_args_list[0].args[1] == b"q/jobs/"
+    assert payloads(new) == [b"new"] and begins_at_head == (claimed == SEARCH.few_claims)
 
-        await busy.release(held[0])
-        took, behind_the_cursor = await seconds_for(queue.take())
-        assert payloads(behind_the_cursor) == [b"0"] and took <= (0.2 if begins_at_head else 20 / 5)
-        await queue.release(*behind_the_cursor)
-        assert payloads(await queue.take(wait=0)) == [b"0"]
-
-    scenario()
+    await busy.release(held[0])
+    took, behind_the_cursor = await seconds_for(queue.take())
+    assert payloads(behind_the_cursor) == [b"0"] and took <= (0.2 if begins_at_head else 20 / 5)
+    await queue.release(*behind_the_cursor)
+    assert payloads(await queue.take(wait=0)) == [b"0"]
 
 
 @in_small_world
@@ -753,33 +747,30 @@ async def test_a_purge_during_a_take_keeps_later_jobs_in_order(world: World) -> 
         fast=2,
     ),
 )
-def test_a_job_that_commits_late_is_not_overtaken(running, commit_seconds, other_job):
-    @in_small_world
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        producer, queue = clerk.queue("q"), world.clerk().queue("q", ttl=20)
-        async with clerk.batch() as batch:
-            await put_numbers(producer, running, within=batch)
-        held = await queue.take(running)
-        await asyncio.sleep(1)
-        assert not await queue.take(wait=0)
+@in_small_world
+async def test_a_job_that_commits_late_is_not_overtaken(world: World, *, running, commit_seconds, other_job):
+    clerk = world.clerk()
+    producer, queue = clerk.queue("q"), world.clerk().queue("q", ttl=20)
+    async with clerk.batch() as batch:
+        await put_numbers(producer, running, within=batch)
+    held = await queue.take(running)
+    await asyncio.sleep(1)
+    assert not await queue.take(wait=0)
 
-        atomic = clerk.atomic()
-        await producer.put("first", within=atomic)
-        await asyncio.sleep(0.01)
-        if other_job == "retried":
-            await queue.retry(held.pop())
-        elif other_job == "delayed":
-            await producer.put("delayed", delay=0.01)
-        await asyncio.sleep(commit_seconds)
-        held += await queue.take(wait=0)
-        await atomic.commit()
-        await producer.put("second")
+    atomic = clerk.atomic()
+    await producer.put("first", within=atomic)
+    await asyncio.sleep(0.01)
+    if other_job == "retried":
+        await queue.retry(held.pop())
+    elif other_job == "delayed":
+        await producer.put("delayed", delay=0.01)
+    await asyncio.sleep(commit_seconds)
+    held += await queue.take(wait=0)
+    await atomic.commit()
+    await producer.put("second")
 
-        jobs = await queue.take() + await queue.take(wait=20 / 5)
-        assert payloads(jobs) == [b"first", b"second"]
-
-    scenario()
+    jobs = await queue.take() + await queue.take(wait=20 / 5)
+    assert payloads(jobs) == [b"first", b"second"]
 
 
 @in_small_world
@@ -816,30 +807,29 @@ async def test_workers_that_want_the_same_expiring_jobs_spread_out(world: World)
 
 
 @pytest.mark.parametrize("outage_seconds", [1.5, 5.0])
-def test_an_outage_between_a_claim_and_its_confirmation_keeps_the_order(outage_seconds: float) -> None:
-    @in_small_world
-    async def scenario(world: World) -> None:
-        clerk, confirm = world.clerk(timeout=1), worker.Worker._confirm
-        queue = clerk.queue("q")
-        await put_numbers(queue, 2)
+@in_small_world
+async def test_an_outage_between_a_claim_and_its_confirmation_keeps_the_order(
+    world: World, *, outage_seconds: float
+) -> None:
+    clerk, confirm = world.clerk(timeout=1), worker.Worker._confirm
+    queue = clerk.queue("q")
+    await put_numbers(queue, 2)
 
-        async def confirm_during_outage(*arguments):
-            cut_off(world, clerk)
-            asyncio.get_running_loop().call_later(outage_seconds, world.network.heal)
-            await confirm(*arguments)
+    async def confirm_during_outage(*arguments):
+        cut_off(world, clerk)
+        asyncio.get_running_loop().call_later(outage_seconds, world.network.heal)
+        await confirm(*arguments)
 
-        with (
-            mock.patch.object(worker.Worker, "_confirm", confirm_during_outage),
-            pytest.raises(DeadlineExceeded),
-        ):
-            await queue.take()
-        jobs = []
-        while len(jobs) < 2:
-            with suppress(DeadlineExceeded):
-                jobs += await queue.take()
-        assert [(job.payload, job.attempt) for job in jobs] == [(b"0", 1), (b"1", 1)]
-
-    scenario()
+    with (
+        mock.patch.object(worker.Worker, "_confirm", confirm_during_outage),
+        pytest.raises(DeadlineExceeded),
+    ):
+        await queue.take()
+    jobs = []
+    while len(jobs) < 2:
+        with suppress(DeadlineExceeded):
+            jobs += await queue.take()
+    assert [(job.payload, job.attempt) for job in jobs] == [(b"0", 1), (b"1", 1)]
 
 
 async def fail_a_take_before_its_confirmation(queue, begin_outage):
@@ -877,30 +867,28 @@ async def test_a_closed_queue_stops_repeating_a_release(world: World) -> None:
 
 
 @pytest.mark.parametrize("ending", ["clerk", "cancellation and clerk", "error"])
-def test_closing_does_not_count_the_attempt_of_a_job_that_take_has_not_returned(ending: str) -> None:
+@in_small_world
+async def test_closing_does_not_count_the_attempt_of_a_job_that_take_has_not_returned(
+    world: World, *, ending: str
+) -> None:
     """With one attempt, the job would be buried although it has never run."""
+    clerk, other = world.clerk(), world.clerk().queue("q", max_attempts=1)
+    queue, is_claimed = clerk.queue("q", ttl=600, max_attempts=1), asyncio.Event()
+    await queue.take(wait=1)  # It opens a watch, so closing the clerk takes several steps.
+    await queue.put("job")
 
-    @in_small_world
-    async def scenario(world: World) -> None:
-        clerk, other = world.clerk(), world.clerk().queue("q", max_attempts=1)
-        queue, is_claimed = clerk.queue("q", ttl=600, max_attempts=1), asyncio.Event()
-        await queue.take(wait=1)  # It opens a watch, so closing the clerk takes several steps.
-        await queue.put("job")
+    async def confirm_late(*arguments):
+        is_claimed.set()
+        await asyncio.sleep(5)
 
-        async def confirm_late(*arguments):
-            is_claimed.set()
-            await asyncio.sleep(5)
-
-        with mock.patch.object(worker.Worker, "_confirm", confirm_late):
-            taking = asyncio.create_task(queue.take())
-            await is_claimed.wait()
-        if ending == "cancellation and clerk":
-            taking.cancel()
-        await (queue.__aexit__(ZeroDivisionError) if ending == "error" else clerk.close())
-        await asyncio.gather(taking, return_exceptions=True)
-        assert [job.attempt for job in await other.take(wait=0)] == [1]
-
-    scenario()
+    with mock.patch.object(worker.Worker, "_confirm", confirm_late):
+        taking = asyncio.create_task(queue.take())
+        await is_claimed.wait()
+    if ending == "cancellation and clerk":
+        taking.cancel()
+    await (queue.__aexit__(ZeroDivisionError) if ending == "error" else clerk.close())
+    await asyncio.gather(taking, return_exceptions=True)
+    assert [job.attempt for job in await other.take(wait=0)] == [1]
 
 
 @in_small_world
@@ -1146,26 +1134,22 @@ async def test_purge_spares_a_job_that_is_taken_meanwhile(world: World) -> None:
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
-def test_a_job_that_comes_back_belongs_to_no_earlier_holder(is_finished: bool) -> None:
+@in_small_world
+async def test_a_job_that_comes_back_belongs_to_no_earlier_holder(world: World, *, is_finished: bool) -> None:
     """A restore, a put-back and an undo write the earlier values again, with what was left of their TTLs."""
-
-    @in_small_world
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        queue, other = clerk.queue("q", ttl=TTL), world.clerk().queue("q", ttl=TTL)
-        await queue.put("job")
-        (job,) = await queue.take()
-        earlier = [pair async for pair in clerk.scan_entries(prefix="q/")]
-        await (queue.finish(job) if is_finished else clerk.delete_prefix("q/"))
-        async with clerk.batch() as batch:
-            for key, entry in earlier:
-                batch.put(key, entry.value, ttl=entry.ttl)
-        with pytest.raises(ClaimLost):
-            await clerk.queue("q").retry(job) if is_finished else await queue.finish(job, atomic=clerk.atomic())
-        took, (again,) = await seconds_for(other.take())
-        assert took <= TTL + 0.2 and again.id == job.id
-
-    scenario()
+    clerk = world.clerk()
+    queue, other = clerk.queue("q", ttl=TTL), world.clerk().queue("q", ttl=TTL)
+    await queue.put("job")
+    (job,) = await queue.take()
+    earlier = [pair async for pair in clerk.scan_entries(prefix="q/")]
+    await (queue.finish(job) if is_finished else clerk.delete_prefix("q/"))
+    async with clerk.batch() as batch:
+        for key, entry in earlier:
+            batch.put(key, entry.value, ttl=entry.ttl)
+    with pytest.raises(ClaimLost):
+        await clerk.queue("q").retry(job) if is_finished else await queue.finish(job, atomic=clerk.atomic())
+    took, (again,) = await seconds_for(other.take())
+    assert took <= TTL + 0.2 and again.id == job.id
 
 
 @in_small_world

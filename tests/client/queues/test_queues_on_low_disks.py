@@ -34,31 +34,30 @@ async def spread_over_both_groups(world, boundary):
 
 # The second job's keys lie in one group, or the boundary between the groups precedes this key of it.
 @pytest.mark.parametrize("boundary", cases([b"/c", None, b"", b"/n"], fast=1))
-def test_workers_keep_and_end_their_jobs_and_purge_deletes_the_rest(boundary: bytes | None) -> None:
-    @in_two_groups
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        queue, other = clerk.queue("q", ttl=TTL), world.clerk().queue("q", ttl=TTL)
-        for number in range(5):
-            await queue.put(b"%d" % number, expires=1000 if number % 2 else None)
-        if boundary is not None:
-            keys = [key async for key in clerk.scan(keys_only=True)]
-            await spread_over_both_groups(world, keys[1] + boundary)
-        jobs = await queue.take(4)
-        await set_space(world, Space.LOW)
+@in_two_groups
+async def test_workers_keep_and_end_their_jobs_and_purge_deletes_the_rest(
+    world: World, *, boundary: bytes | None
+) -> None:
+    clerk = world.clerk()
+    queue, other = clerk.queue("q", ttl=TTL), world.clerk().queue("q", ttl=TTL)
+    for number in range(5):
+        await queue.put(b"%d" % number, expires=1000 if number % 2 else None)
+    if boundary is not None:
+        keys = [key async for key in clerk.scan(keys_only=True)]
+        await spread_over_both_groups(world, keys[1] + boundary)
+    jobs = await queue.take(4)
+    await set_space(world, Space.LOW)
 
-        await asyncio.sleep(2 * TTL)
-        assert all(job.held for job in jobs) and (await queue.stats()).running == 4
-        await queue.finish(jobs[0], atomic=clerk.atomic().delete("0"))
-        await queue.release(jobs[1])
-        await queue.finish(jobs[2])
-        await queue.close()
-        with pytest.raises(OutOfSpace):
-            await other.take(wait=0)
-        assert (await other.stats()).waiting == 3
-        assert await other.purge() == 3 and await clerk.count(prefix="q/") == 0
-
-    scenario()
+    await asyncio.sleep(2 * TTL)
+    assert all(job.held for job in jobs) and (await queue.stats()).running == 4
+    await queue.finish(jobs[0], atomic=clerk.atomic().delete("0"))
+    await queue.release(jobs[1])
+    await queue.finish(jobs[2])
+    await queue.close()
+    with pytest.raises(OutOfSpace):
+        await other.take(wait=0)
+    assert (await other.stats()).waiting == 3
+    assert await other.purge() == 3 and await clerk.count(prefix="q/") == 0
 
 
 @in_small_world

@@ -81,23 +81,20 @@ async def test_a_cancelled_call_does_not_fail_the_others(seconds, cancelled):
 
 
 @pytest.mark.parametrize("delay", [0, 0.5, 3, 8.5, 9.5])
-def test_a_cancelled_call_delays_no_other_beyond_its_timeout(delay):
-    @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
-    async def scenario(world):
-        queue = world.clerk(timeout=10).queue("work")
-        await queue.size()
-        world.of(1)[0].host.pause()
-        cancelled = asyncio.create_task(queue.take())
-        asyncio.get_running_loop().call_later(9, cancelled.cancel)
-        if delay:
-            await asyncio.sleep(delay)
-        began = world_time()
-        with pytest.raises(DeadlineExceeded):
-            await asyncio.create_task(queue.take())
-        assert world_time() - began == pytest.approx(10, abs=0.2)
-        world.of(1)[0].host.resume()
-
-    scenario()
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_cancelled_call_delays_no_other_beyond_its_timeout(world, *, delay):
+    queue = world.clerk(timeout=10).queue("work")
+    await queue.size()
+    world.of(1)[0].host.pause()
+    cancelled = asyncio.create_task(queue.take())
+    asyncio.get_running_loop().call_later(9, cancelled.cancel)
+    if delay:
+        await asyncio.sleep(delay)
+    began = world_time()
+    with pytest.raises(DeadlineExceeded):
+        await asyncio.create_task(queue.take())
+    assert world_time() - began == pytest.approx(10, abs=0.2)
+    world.of(1)[0].host.resume()
 
 
 @in_world(groups=(1,), controllers=1, replicas=1, shards=1)

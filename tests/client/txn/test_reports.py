@@ -80,25 +80,22 @@ async def test_execute_across_groups_reads_nothing_and_keeps_the_order_of_its_re
 
 
 @pytest.mark.parametrize("fault", ["resolved", "moved", "restarted"])
-def test_the_results_outlive_the_votes_that_were_lost(fault):
-    @in_world(**SMALL)
-    async def scenario(world):
-        clerk, other = await two_groups(world), world.clerk()
+@in_world(**SMALL)
+async def test_the_results_outlive_the_votes_that_were_lost(world, *, fault):
+    clerk, other = await two_groups(world), world.clerk()
 
-        async def meanwhile():
-            if fault == "moved":
-                await world.move(1, 2)
-                await world.settle()
-            elif fault == "restarted":
-                await world.restart(await world.leader(2))
-            else:
-                assert await other.get(HIGH) == b"210"
+    async def meanwhile():
+        if fault == "moved":
+            await world.move(1, 2)
+            await world.settle()
+        elif fault == "restarted":
+            await world.restart(await world.leader(2))
+        else:
+            assert await other.get(HIGH) == b"210"
 
-        lose_next_replies(world, clerk, meanwhile)
-        assert await mixed_writes(clerk).execute(timeout=60) == MIXED_RESULTS
-        assert await other.multi_get([LOW, HIGH]) == {LOW: b"12", HIGH: b"210"}
-
-    scenario()
+    lose_next_replies(world, clerk, meanwhile)
+    assert await mixed_writes(clerk).execute(timeout=60) == MIXED_RESULTS
+    assert await other.multi_get([LOW, HIGH]) == {LOW: b"12", HIGH: b"210"}
 
 
 @in_world(**SMALL)
@@ -110,21 +107,18 @@ async def test_a_commit_whose_results_are_forgotten_can_be_settled(world):
 
 
 @pytest.mark.parametrize("size", [0, MAX_PREVIOUS_BYTES, MAX_PREVIOUS_BYTES + 1])
-def test_pop_returns_a_value_that_has_come_after_its_read(size):
-    @in_world(**SMALL)
-    async def scenario(world):
-        clerk, other, values = await two_groups(world), world.clerk(), [bytes(size)]
+@in_world(**SMALL)
+async def test_pop_returns_a_value_that_has_come_after_its_read(world, *, size):
+    clerk, other, values = await two_groups(world), world.clerk(), [bytes(size)]
 
-        async def change():
-            if values:
-                await other.put(LOW, values.pop())
+    async def change():
+        if values:
+            await other.put(LOW, values.pop())
 
-        change_after_each_read(world, change)
-        with mock.patch.object(clerk, "_pop", wraps=clerk._pop) as queueing_pop:
-            assert await clerk.pop(LOW) == bytes(size) and await other.get(LOW) is None
-        assert queueing_pop.called == (size > MAX_PREVIOUS_BYTES)
-
-    scenario()
+    change_after_each_read(world, change)
+    with mock.patch.object(clerk, "_pop", wraps=clerk._pop) as queueing_pop:
+        assert await clerk.pop(LOW) == bytes(size) and await other.get(LOW) is None
+    assert queueing_pop.called == (size > MAX_PREVIOUS_BYTES)
 
 
 @in_world(**SMALL)
@@ -149,23 +143,20 @@ async def test_a_pop_whose_reply_is_lost_during_a_move_is_applied_once(world):
 
 
 @pytest.mark.parametrize("has_rival", [False, True])
-def test_settle_tells_whether_a_pop_has_deleted_the_value(has_rival):
-    @in_world(**SMALL)
-    async def scenario(world):
-        clerk, other = await two_groups(world), world.clerk()
-        rivals = [other] if has_rival else []
+@in_world(**SMALL)
+async def test_settle_tells_whether_a_pop_has_deleted_the_value(world, *, has_rival):
+    clerk, other = await two_groups(world), world.clerk()
+    rivals = [other] if has_rival else []
 
-        async def pop_first():
-            if rivals:
-                assert await rivals.pop().pop(LOW) == b"10"
+    async def pop_first():
+        if rivals:
+            assert await rivals.pop().pop(LOW) == b"10"
 
-        change_after_each_read(world, pop_first)
-        lose_next_replies(world, clerk, lambda: asyncio.sleep(2))
-        with pytest.raises(OutcomeUnknown) as unknown:
-            await clerk.pop(LOW, timeout=1)
-        assert await clerk.settle(unknown.value) is not has_rival
-
-    scenario()
+    change_after_each_read(world, pop_first)
+    lose_next_replies(world, clerk, lambda: asyncio.sleep(2))
+    with pytest.raises(OutcomeUnknown) as unknown:
+        await clerk.pop(LOW, timeout=1)
+    assert await clerk.settle(unknown.value) is not has_rival
 
 
 @pytest.mark.parametrize(
@@ -178,28 +169,25 @@ def test_settle_tells_whether_a_pop_has_deleted_the_value(has_rival):
         (["GETDEL", "a"], None, False),
     ],
 )
-def test_after_a_conflict_a_redis_swap_is_one_write(command, value, has_ttl):
-    @in_world(groups=[1], **SMALL)
-    async def scenario(world):
-        proxy, other, values = await start_proxy(world), world.clerk(), ["rival"]
-        client = proxy.connect()
+@in_world(groups=[1], **SMALL)
+async def test_after_a_conflict_a_redis_swap_is_one_write(world, *, command, value, has_ttl):
+    proxy, other, values = await start_proxy(world), world.clerk(), ["rival"]
+    client = proxy.connect()
 
-        async def change():
-            if values:
-                await other.put(LOW, values.pop())
+    async def change():
+        if values:
+            await other.put(LOW, values.pop())
 
-        change_after_each_read(world, change)
-        assert await client(*command) == b"rival"
-        await other.put(LOW, "old")
-        commits = record_commits(proxy)
-        assert await client(*command) == b"old" and [bool(body.report) for body in commits] == [True]
-        assert (await other.get(LOW), await client("TTL", "a") > 0) == (value, has_ttl)
-        await other.delete(LOW)
-        assert await client("GETEX", "a", "EX", 0) is None and await client(*command) is None
-        await other.put(LOW, bytes(MAX_PREVIOUS_BYTES + 1))
-        assert await client(*command) == bytes(MAX_PREVIOUS_BYTES + 1)
-
-    scenario()
+    change_after_each_read(world, change)
+    assert await client(*command) == b"rival"
+    await other.put(LOW, "old")
+    commits = record_commits(proxy)
+    assert await client(*command) == b"old" and [bool(body.report) for body in commits] == [True]
+    assert (await other.get(LOW), await client("TTL", "a") > 0) == (value, has_ttl)
+    await other.delete(LOW)
+    assert await client("GETEX", "a", "EX", 0) is None and await client(*command) is None
+    await other.put(LOW, bytes(MAX_PREVIOUS_BYTES + 1))
+    assert await client(*command) == bytes(MAX_PREVIOUS_BYTES + 1)
 
 
 @in_world(groups=(), **SMALL)

@@ -18,33 +18,30 @@ from tests.client.one_group import DONE, LATE, LOST, MUTE, Fate, OneGroup, opera
 from tests.client.two_shards import HIGH, LOW, separate_shards
 from tests.doubles.dialling import Scripted
 from tests.helpers.cases import cases
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 
 
 @pytest.mark.parametrize("first", [MUTE, LOST])
-def test_keys_that_end_up_in_two_groups_after_a_lost_reply(first: Fate) -> None:
-    async def scenario() -> None:
-        group = OneGroup(shards=2)
-        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
-            await clerk.get(LOW)  # This loads the shard map.
-            fates = [first]
+@in_virtual_time
+async def test_keys_that_end_up_in_two_groups_after_a_lost_reply(first: Fate) -> None:
+    group = OneGroup(shards=2)
+    async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+        await clerk.get(LOW)  # This loads the shard map.
+        fates = [first]
 
-            def fate(frame: bytes) -> Fate:
-                if not fates:
-                    return DONE
-                separate_shards(clerk._core._router)
-                return fates.pop()
+        def fate(frame: bytes) -> Fate:
+            if not fates:
+                return DONE
+            separate_shards(clerk._core._router)
+            return fates.pop()
 
-            group.fate = fate
-            group.frames.clear()
-            await clerk.atomic().append(LOW, "x").append(HIGH, "x").commit()
-        assert group.value(LOW) == group.value(HIGH) == b"x"
-        kinds = {kind for frame in group.frames for kind, *_ in operations(frame)}
-        assert (PREPARE in kinds) == (first == LOST), (
-            "a transaction that was not applied is retried in both groups"
-        )
-
-    run(scenario())
+        group.fate = fate
+        group.frames.clear()
+        await clerk.atomic().append(LOW, "x").append(HIGH, "x").commit()
+    assert group.value(LOW) == group.value(HIGH) == b"x"
+    kinds = {kind for frame in group.frames for kind, *_ in operations(frame)}
+    assert (PREPARE in kinds) == (first == LOST), "a transaction that was not applied is retried in both groups"
 
 
 @pytest.mark.costly
@@ -119,18 +116,16 @@ async def test_a_caller_that_acknowledges_may_use_arbitrarily_high_numbers(
     assert group.value(LOW) == group.value(HIGH) == b"x"
 
 
-def test_a_transaction_that_only_reads_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+@in_virtual_time
+async def test_a_transaction_that_only_reads_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The transaction sends several requests, and each reply takes a second."""
     monkeypatch.setattr(validation, "MAX_VALIDATION_BYTES", 0)  # Each request reads one key.
 
     async def delay(address: str, method: str, payload: bytes) -> None:
         await asyncio.sleep(method == "kv.read")
 
-    async def scenario() -> None:
-        async with AsyncShardClerk(["c:1"], dialer=Scripted(delay, OneGroup()), rng=Random(1)) as clerk:
-            began = asyncio.get_running_loop().time()
-            with pytest.raises(DeadlineExceeded):
-                await clerk.atomic().expect_absent(LOW).expect_absent(HIGH).commit(timeout=2.5)
-            assert asyncio.get_running_loop().time() < began + 3
-
-    run(scenario())
+    async with AsyncShardClerk(["c:1"], dialer=Scripted(delay, OneGroup()), rng=Random(1)) as clerk:
+        began = asyncio.get_running_loop().time()
+        with pytest.raises(DeadlineExceeded):
+            await clerk.atomic().expect_absent(LOW).expect_absent(HIGH).commit(timeout=2.5)
+        assert asyncio.get_running_loop().time() < began + 3

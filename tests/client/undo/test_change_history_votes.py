@@ -15,30 +15,29 @@ from tests.server.retained_transactions import commit_and_abandon, three_groups
 
 @pytest.mark.parametrize("page_bytes", [1, change_log_reader.PAGE_BYTES])
 @pytest.mark.parametrize("max_votes", [0, votes.MAX_VOTES])
-def test_a_listing_from_any_time_has_whole_transactions_and_agrees_with_undo(page_bytes, max_votes):
-    @three_groups
-    async def scenario(world):
-        clerk, _ = await begin_with_equal_clocks(world)
-        for _ in range(20):  # The merge now reaches all of group 1's changes before those of group 2.
-            await clerk.put("y", "")
-        writer = world.clerk()
-        world.network.slow[world.host_of(writer).name, world.of(2)[0].address] = 0.03
-        before = await now(world)
-        for value in "123":
-            await writer.atomic().put("a", value).put("z", value).commit()
-        times = {each.value: each.time.timestamp() async for each in clerk.history("z", since=before)}
-        with (
-            mock.patch.object(change_log_reader, "PAGE_BYTES", page_bytes),
-            mock.patch.object(votes, "MAX_VOTES", max_votes),
-        ):
-            for since in [time + shift for time in times.values() for shift in (-0.02, 0, 0.001)]:
-                changes = [each async for each in clerk.history("", since=since)]
-                values = [value for value, time in times.items() if time > since - 0.0005]
-                expected = [(key, value, times[value]) for key in (b"a", b"z") for value in values]
-                assert sorted((each.key, each.value, each.time.timestamp()) for each in changes) == expected
-                assert bool(outcomes(await clerk.undo("", since=since, dry_run=True))) == bool(changes)
-
-    scenario()
+@three_groups
+async def test_a_listing_from_any_time_has_whole_transactions_and_agrees_with_undo(
+    world, *, page_bytes, max_votes
+):
+    clerk, _ = await begin_with_equal_clocks(world)
+    for _ in range(20):  # The merge now reaches all of group 1's changes before those of group 2.
+        await clerk.put("y", "")
+    writer = world.clerk()
+    world.network.slow[world.host_of(writer).name, world.of(2)[0].address] = 0.03
+    before = await now(world)
+    for value in "123":
+        await writer.atomic().put("a", value).put("z", value).commit()
+    times = {each.value: each.time.timestamp() async for each in clerk.history("z", since=before)}
+    with (
+        mock.patch.object(change_log_reader, "PAGE_BYTES", page_bytes),
+        mock.patch.object(votes, "MAX_VOTES", max_votes),
+    ):
+        for since in [time + shift for time in times.values() for shift in (-0.02, 0, 0.001)]:
+            changes = [each async for each in clerk.history("", since=since)]
+            values = [value for value, time in times.items() if time > since - 0.0005]
+            expected = [(key, value, times[value]) for key in (b"a", b"z") for value in values]
+            assert sorted((each.key, each.value, each.time.timestamp()) for each in changes) == expected
+            assert bool(outcomes(await clerk.undo("", since=since, dry_run=True))) == bool(changes)
 
 
 @three_groups

@@ -216,36 +216,35 @@ async def test_the_period_includes_both_ends_and_must_not_be_reversed_or_in_the_
 
 
 @pytest.mark.parametrize("has_until", [False, True])
-def test_a_write_that_is_dated_ahead_of_the_clock_is_reported_and_can_be_reverted_later(has_until):
-    @one_group
-    async def scenario(world):
-        clerk = await retaining(world, a="good")
-        since = await now(world)
-        await asyncio.sleep(5)
-        for process in world.processes.values():
-            process.skew_ms += 30_000
-        await clerk.put("a", "bad")
-        until = await now(world)
-        for process in world.processes.values():
-            process.skew_ms -= 30_000
-        await asyncio.sleep(2)
+@one_group
+async def test_a_write_that_is_dated_ahead_of_the_clock_is_reported_and_can_be_reverted_later(
+    world, *, has_until
+):
+    clerk = await retaining(world, a="good")
+    since = await now(world)
+    await asyncio.sleep(5)
+    for process in world.processes.values():
+        process.skew_ms += 30_000
+    await clerk.put("a", "bad")
+    until = await now(world)
+    for process in world.processes.values():
+        process.skew_ms -= 30_000
+    await asyncio.sleep(2)
 
-        period = {"since": since, "until": until if has_until else None}
-        with pytest.raises(UndoConflict, match=r"nothing was written.*stepped back"):
-            await clerk.undo("", **period)
-        early = await clerk.undo("", **period, partial=True)
-        assert not outcomes(early)
-        (warning,) = early.warnings
-        advised = datetime.fromisoformat(re.search(r"stepped back.* repeat the undo after (\S+),", warning)[1])
-        spared = await clerk.undo("", since=since, until=await now(world))
-        assert not outcomes(spared) and not spared.warnings
+    period = {"since": since, "until": until if has_until else None}
+    with pytest.raises(UndoConflict, match=r"nothing was written.*stepped back"):
+        await clerk.undo("", **period)
+    early = await clerk.undo("", **period, partial=True)
+    assert not outcomes(early)
+    (warning,) = early.warnings
+    advised = datetime.fromisoformat(re.search(r"stepped back.* repeat the undo after (\S+),", warning)[1])
+    spared = await clerk.undo("", since=since, until=await now(world))
+    assert not outcomes(spared) and not spared.warnings
 
-        await asyncio.sleep(31)
-        late = await clerk.undo("", since=since, until=advised)
-        assert outcomes(late) == {"restored": "a"} and not late.warnings
-        assert await stored(clerk) == {"a": "good"}
-
-    scenario()
+    await asyncio.sleep(31)
+    late = await clerk.undo("", since=since, until=advised)
+    assert outcomes(late) == {"restored": "a"} and not late.warnings
+    assert await stored(clerk) == {"a": "good"}
 
 
 @three_groups

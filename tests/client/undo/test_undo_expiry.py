@@ -35,26 +35,23 @@ def interrupted(clerk, moment, action):
 
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("is_linked", [False, True])
-def test_keys_that_expire_during_the_undo_are_reverted(moment, is_linked):
-    @one_group
-    async def scenario(world):
-        clerk = await retaining(world, a="good", b="good", c="good")
-        since = await now(world)
-        first = clerk.atomic()
-        atomics = [first if is_linked else clerk.atomic() for _ in range(4)]
-        atomics[0].put("a", "bad", ttl=2)
-        atomics[1].expire("b", 2)
-        atomics[2].put("c", "bad")
-        atomics[3].put("new", "bad", ttl=2)
-        for atomic in [first] if is_linked else atomics:
-            await atomic.commit()
-        with interrupted(clerk, moment, lambda: asyncio.sleep(4)):
-            result = await clerk.undo("", since=since)
-        assert outcomes(result) == {"restored": "a b c", "unchanged": "new"} and not result.warnings
-        assert await stored(clerk) == dict.fromkeys("abc", "good")
-        assert [await clerk.ttl(key) for key in "abc"] == [inf] * 3
-
-    scenario()
+@one_group
+async def test_keys_that_expire_during_the_undo_are_reverted(world, *, moment, is_linked):
+    clerk = await retaining(world, a="good", b="good", c="good")
+    since = await now(world)
+    first = clerk.atomic()
+    atomics = [first if is_linked else clerk.atomic() for _ in range(4)]
+    atomics[0].put("a", "bad", ttl=2)
+    atomics[1].expire("b", 2)
+    atomics[2].put("c", "bad")
+    atomics[3].put("new", "bad", ttl=2)
+    for atomic in [first] if is_linked else atomics:
+        await atomic.commit()
+    with interrupted(clerk, moment, lambda: asyncio.sleep(4)):
+        result = await clerk.undo("", since=since)
+    assert outcomes(result) == {"restored": "a b c", "unchanged": "new"} and not result.warnings
+    assert await stored(clerk) == dict.fromkeys("abc", "good")
+    assert [await clerk.ttl(key) for key in "abc"] == [inf] * 3
 
 
 LATER_WRITES = {
@@ -66,22 +63,19 @@ LATER_WRITES = {
 
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("write", LATER_WRITES)
-def test_a_write_after_which_a_key_is_absent_is_not_taken_for_an_expiry(moment, write):
-    @one_group
-    async def scenario(world):
-        clerk = await retaining(world, a="good", b="good")
-        since = await now(world)
-        await clerk.atomic().put("a", "bad", ttl=2).put("b", "bad").commit()
+@one_group
+async def test_a_write_after_which_a_key_is_absent_is_not_taken_for_an_expiry(world, *, moment, write):
+    clerk = await retaining(world, a="good", b="good")
+    since = await now(world)
+    await clerk.atomic().put("a", "bad", ttl=2).put("b", "bad").commit()
 
-        async def write_and_wait():
-            await LATER_WRITES[write](clerk)
-            await asyncio.sleep(4)
+    async def write_and_wait():
+        await LATER_WRITES[write](clerk)
+        await asyncio.sleep(4)
 
-        with interrupted(clerk, moment, write_and_wait), pytest.raises(UndoConflict, match="'a'"):
-            await clerk.undo("", since=since)
-        assert await stored(clerk) == {"b": "bad"}
-
-    scenario()
+    with interrupted(clerk, moment, write_and_wait), pytest.raises(UndoConflict, match="'a'"):
+        await clerk.undo("", since=since)
+    assert await stored(clerk) == {"b": "bad"}
 
 
 @three_groups

@@ -47,30 +47,24 @@ async def test_nothing_is_written_if_a_key_on_any_page_was_written_later(world):
 
 
 @pytest.mark.parametrize("option", [{"partial": True}, {"strict": False}])
-def test_a_partial_undo_says_that_it_divides_a_transaction(option):
-    @one_group
-    async def scenario(world):
-        clerk, period = await transfer_twice(world, 1)
-        for dry_run in (True, False):
-            (warning,) = (await clerk.namespace(b"").undo(**period, dry_run=dry_run, **option)).warnings
-            assert "only in part, because 1 key ('b')" in warning
-        assert await stored(clerk) == {"a": "100", "b": "149", "c": "101"}
-
-    scenario()
+@one_group
+async def test_a_partial_undo_says_that_it_divides_a_transaction(world, *, option):
+    clerk, period = await transfer_twice(world, 1)
+    for dry_run in (True, False):
+        (warning,) = (await clerk.namespace(b"").undo(**period, dry_run=dry_run, **option)).warnings
+        assert "only in part, because 1 key ('b')" in warning
+    assert await stored(clerk) == {"a": "100", "b": "149", "c": "101"}
 
 
 @pytest.mark.parametrize("level", [13, 14])
-def test_a_later_write_of_the_earlier_value_is_in_the_way(level):
-    @in_world(groups=(), controllers=1, replicas=1, shards=1)
-    async def scenario(world):
-        with supporting(level):
-            await world.join(1)
-            clerk, period = await transfer_twice(world, 50)
-        await request_level(await world.leader(1), 14)
-        with pytest.raises(UndoConflict, match=r"1 key \('b'\) returned to the earlier state"):
-            await clerk.undo("", **period)
-
-    scenario()
+@in_world(groups=(), controllers=1, replicas=1, shards=1)
+async def test_a_later_write_of_the_earlier_value_is_in_the_way(world, *, level):
+    with supporting(level):
+        await world.join(1)
+        clerk, period = await transfer_twice(world, 50)
+    await request_level(await world.leader(1), 14)
+    with pytest.raises(UndoConflict, match=r"1 key \('b'\) returned to the earlier state"):
+        await clerk.undo("", **period)
 
 
 @in_world(groups=(), controllers=1, replicas=1, shards=1)
@@ -158,28 +152,25 @@ async def test_an_interrupted_undo_leaves_whole_transactions_and_can_be_repeated
 
 
 @pytest.mark.parametrize(("key", "expected"), [("b", "a4 b9 c2"), ("c", "a5 b5 c9")])
-def test_a_write_after_the_last_comparison_stops_the_undo(key, expected):
-    @one_group
-    async def scenario(world):
-        clerk = await retaining(world, a="5", b="5", c="1")
-        since, read_entries, reads = await now(world), clerk._read_entries, []
-        await clerk.atomic().add("a", -1).add("b", 1).commit()
-        await clerk.put("c", "2")
+@one_group
+async def test_a_write_after_the_last_comparison_stops_the_undo(world, *, key, expected):
+    clerk = await retaining(world, a="5", b="5", c="1")
+    since, read_entries, reads = await now(world), clerk._read_entries, []
+    await clerk.atomic().add("a", -1).add("b", 1).commit()
+    await clerk.put("c", "2")
 
-        async def read_and_be_overtaken(*arguments):
-            reads.append(await read_entries(*arguments))
-            if len(reads) == 2:
-                await clerk.put(key, "9")
-            return reads[-1]
+    async def read_and_be_overtaken(*arguments):
+        reads.append(await read_entries(*arguments))
+        if len(reads) == 2:
+            await clerk.put(key, "9")
+        return reads[-1]
 
-        with (
-            mock.patch.object(clerk, "_read_entries", read_and_be_overtaken),
-            pytest.raises(UndoConflict, match=f"has stopped after {0 if key == 'b' else 2} keys.*'{key}'"),
-        ):
-            await clerk.undo("", since=since)
-        assert " ".join(map("".join, (await stored(clerk)).items())) == expected
-
-    scenario()
+    with (
+        mock.patch.object(clerk, "_read_entries", read_and_be_overtaken),
+        pytest.raises(UndoConflict, match=f"has stopped after {0 if key == 'b' else 2} keys.*'{key}'"),
+    ):
+        await clerk.undo("", since=since)
+    assert " ".join(map("".join, (await stored(clerk)).items())) == expected
 
 
 @one_group
@@ -195,42 +186,39 @@ async def test_keys_that_exceed_one_transaction_are_still_reverted(world):
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.more_cases) for seed in range(1, 12))]
 )
-def test_an_undo_of_any_period_keeps_the_sum_of_concurrent_transfers(seed):
-    @three_groups
-    async def scenario(world):
-        rng, accounts = Random(seed), "abcxyz"
-        clerk, _ = await begin(world)
-        set_apart(world, rng.randint(1, 3), 1500)
-        for key in accounts:
-            await clerk.put(key, "100")
-        first = await passed_time(world)
+@three_groups
+async def test_an_undo_of_any_period_keeps_the_sum_of_concurrent_transfers(world, *, seed):
+    rng, accounts = Random(seed), "abcxyz"
+    clerk, _ = await begin(world)
+    set_apart(world, rng.randint(1, 3), 1500)
+    for key in accounts:
+        await clerk.put(key, "100")
+    first = await passed_time(world)
 
-        async def transfer(writer):
-            for number in range(12):
-                if number == 6:  # Until the other clocks have caught up, most entries share one time.
-                    await asyncio.sleep(3)
-                payer, payee = rng.sample(accounts, 2)
-                amount = rng.randrange(1, 3)
-                await writer.atomic().add(payer, -amount).add(payee, amount).commit()
+    async def transfer(writer):
+        for number in range(12):
+            if number == 6:  # Until the other clocks have caught up, most entries share one time.
+                await asyncio.sleep(3)
+            payer, payee = rng.sample(accounts, 2)
+            amount = rng.randrange(1, 3)
+            await writer.atomic().add(payer, -amount).add(payee, amount).commit()
 
-        await asyncio.gather(*[transfer(world.clerk()) for _ in range(3)], move(world, b"a", 3))
-        await passed_time(world)
-        # Some of these times lie between the changes of one transaction.
-        times = sorted({each.time.timestamp() async for each in clerk.history("", since=first)})
-        for since in sorted(rng.sample(times, 5), reverse=True):
-            before = await stored(clerk)
-            try:
-                until = rng.choice([each for each in times if each >= since])
-                await clerk.undo(rng.choice(["", "", "a"]), since=since, until=until)
-            except UndoConflict:
-                assert await stored(clerk) == before
-            assert sum(map(int, (await stored(clerk)).values())) == 600
-            await clerk.undo("", since=since)
-            assert sum(map(int, (await stored(clerk)).values())) == 600
-        await clerk.undo("", since=first)
-        assert await stored(clerk) == dict.fromkeys(accounts, "100")
-
-    scenario()
+    await asyncio.gather(*[transfer(world.clerk()) for _ in range(3)], move(world, b"a", 3))
+    await passed_time(world)
+    # Some of these times lie between the changes of one transaction.
+    times = sorted({each.time.timestamp() async for each in clerk.history("", since=first)})
+    for since in sorted(rng.sample(times, 5), reverse=True):
+        before = await stored(clerk)
+        try:
+            until = rng.choice([each for each in times if each >= since])
+            await clerk.undo(rng.choice(["", "", "a"]), since=since, until=until)
+        except UndoConflict:
+            assert await stored(clerk) == before
+        assert sum(map(int, (await stored(clerk)).values())) == 600
+        await clerk.undo("", since=since)
+        assert sum(map(int, (await stored(clerk)).values())) == 600
+    await clerk.undo("", since=first)
+    assert await stored(clerk) == dict.fromkeys(accounts, "100")
 
 
 @one_group

@@ -252,25 +252,22 @@ async def test_a_listing_shows_that_an_own_write_was_deleted(world: World) -> No
 
 
 @pytest.mark.parametrize("is_reply_late", [False, True])
-def test_a_listing_shows_all_of_a_transaction_that_has_deleted_an_own_write(is_reply_late):
-    @one_replica
-    async def scenario(world):
-        scene = await Scene().open(world)
-        mirror = scene.mirror
-        await scene.stop_watch()
-        if is_reply_late:
-            scene.write_replies.clear()
-        writing = asyncio.create_task(mirror.put_if("a/k", "own", 0))
-        while await scene.other.get("a/k") is None:
-            await asyncio.sleep(SOON)
-        await scene.other.atomic().delete("a/k").put("a/moved", "own").commit()
-        await scene.lose_changes()
-        scene.polls.set()
-        assert await mirror.wait(lambda: "a/moved" in mirror, 5)
-        scene.write_replies.set()
-        assert await writing and "a/k" not in mirror
-
-    scenario()
+@one_replica
+async def test_a_listing_shows_all_of_a_transaction_that_has_deleted_an_own_write(world, *, is_reply_late):
+    scene = await Scene().open(world)
+    mirror = scene.mirror
+    await scene.stop_watch()
+    if is_reply_late:
+        scene.write_replies.clear()
+    writing = asyncio.create_task(mirror.put_if("a/k", "own", 0))
+    while await scene.other.get("a/k") is None:
+        await asyncio.sleep(SOON)
+    await scene.other.atomic().delete("a/k").put("a/moved", "own").commit()
+    await scene.lose_changes()
+    scene.polls.set()
+    assert await mirror.wait(lambda: "a/moved" in mirror, 5)
+    scene.write_replies.set()
+    assert await writing and "a/k" not in mirror
 
 
 @one_replica
@@ -446,30 +443,29 @@ async def test_errors_end_a_wait(world: World) -> None:
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-def test_a_loading_mirror_waits_for_its_whole_timeout_although_it_is_woken_without_progress(arrives):
-    @one_replica
-    async def scenario(world):
-        clerk, may_poll, poll = world.clerk(timeout=5), asyncio.Event(), WatchManager._poll
+@one_replica
+async def test_a_loading_mirror_waits_for_its_whole_timeout_although_it_is_woken_without_progress(
+    world, *, arrives
+):
+    clerk, may_poll, poll = world.clerk(timeout=5), asyncio.Event(), WatchManager._poll
 
-        async def gated_poll(*arguments):
-            await may_poll.wait()
-            return await poll(*arguments)
+    async def gated_poll(*arguments):
+        await may_poll.wait()
+        return await poll(*arguments)
 
-        with (
-            mock.patch.object(WatchManager, "_poll", gated_poll),
-            mock.patch.object(PairFeed, "start", autospec=True, side_effect=PairFeed.start) as start,
-        ):
-            loading = asyncio.ensure_future(clerk.mirror("a/"))
+    with (
+        mock.patch.object(WatchManager, "_poll", gated_poll),
+        mock.patch.object(PairFeed, "start", autospec=True, side_effect=PairFeed.start) as start,
+    ):
+        loading = asyncio.ensure_future(clerk.mirror("a/"))
+        await asyncio.sleep(1)
+        feed, *_ = start.call_args.args
+        feed._wake()
+        await asyncio.sleep(3.5)
+        assert not loading.done()
+        if arrives:
+            may_poll.set()
+            assert await loading == {}
+        else:
             await asyncio.sleep(1)
-            feed, *_ = start.call_args.args
-            feed._wake()
-            await asyncio.sleep(3.5)
-            assert not loading.done()
-            if arrives:
-                may_poll.set()
-                assert await loading == {}
-            else:
-                await asyncio.sleep(1)
-                assert isinstance(loading.exception(), DeadlineExceeded)
-
-    scenario()
+            assert isinstance(loading.exception(), DeadlineExceeded)

@@ -25,58 +25,49 @@ async def open_watches(world, count=3):
 
 @pytest.mark.parametrize("is_open_before", [True, False])
 @pytest.mark.parametrize("fault", ["dead", "frozen", "no majority"])
-def test_an_outage_of_a_group_and_its_end_are_logged_once(fault, is_open_before, caplog):
-    @in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
-    async def scenario(world):
-        gid = (await world.config()).lookup(b"z").gid
-        watches = await open_watches(world) if is_open_before else []
-        for process in world.of(gid)[fault == "no majority" :]:
-            process.host.pause() if fault == "frozen" else world.kill(process)
-        watches = watches or await open_watches(world)
-        await eventually(lambda: warnings(caplog), seconds=30, poll_seconds=0.5)
-        await asyncio.sleep(20)
-        (warning,) = warnings(caplog)
-        assert f"no replica of group {gid} serves it" in warning
-        for process in world.of(gid) if fault == "frozen" else ():
-            process.host.resume()
-        await world.start_all()
-        await asyncio.sleep(15)
-        assert warnings(caplog)[1:] == [f"a watch gets the changes of the keys of group {gid} again"]
-
-    scenario()
+@in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
+async def test_an_outage_of_a_group_and_its_end_are_logged_once(world, *, fault, is_open_before, caplog):
+    gid = (await world.config()).lookup(b"z").gid
+    watches = await open_watches(world) if is_open_before else []
+    for process in world.of(gid)[fault == "no majority" :]:
+        process.host.pause() if fault == "frozen" else world.kill(process)
+    watches = watches or await open_watches(world)
+    await eventually(lambda: warnings(caplog), seconds=30, poll_seconds=0.5)
+    await asyncio.sleep(20)
+    (warning,) = warnings(caplog)
+    assert f"no replica of group {gid} serves it" in warning
+    for process in world.of(gid) if fault == "frozen" else ():
+        process.host.resume()
+    await world.start_all()
+    await asyncio.sleep(15)
+    assert warnings(caplog)[1:] == [f"a watch gets the changes of the keys of group {gid} again"]
 
 
-def test_an_election_a_dead_minority_and_a_move_are_not_logged(caplog):
-    @in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
-    async def scenario(world):
-        watches = await open_watches(world)
-        world.kill(await world.leader(1))
-        (await world.leader(2)).host.pause()
-        await asyncio.sleep(20)
-        shard = (await world.config()).lookup(b"z")
-        await world.move(shard.id, 3 - shard.gid)
-        await asyncio.sleep(20)
-        assert not warnings(caplog) and all(watch.age < 15 for watch in watches)
-
-    scenario()
+@in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
+async def test_an_election_a_dead_minority_and_a_move_are_not_logged(world, *, caplog):
+    watches = await open_watches(world)
+    world.kill(await world.leader(1))
+    (await world.leader(2)).host.pause()
+    await asyncio.sleep(20)
+    shard = (await world.config()).lookup(b"z")
+    await world.move(shard.id, 3 - shard.gid)
+    await asyncio.sleep(20)
+    assert not warnings(caplog) and all(watch.age < 15 for watch in watches)
 
 
 @pytest.mark.parametrize("fault", ["dead source", "lost disks"])
-def test_keys_that_their_owner_does_not_serve_are_logged(fault, caplog):
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
-    async def scenario(world):
-        shard = (await world.config()).lookup(b"z")
-        if fault == "dead source":
-            world.kill(world.of(shard.gid)[0])
-            await world.move(shard.id, 3 - shard.gid)
-        else:
-            world.wipe_group(shard.gid)
-            await world.start_all()
-        (watch,) = await open_watches(world, 1)
-        await asyncio.sleep(20)
-        assert len(warnings(caplog)) == 1 and watch.age > 20
-
-    scenario()
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_keys_that_their_owner_does_not_serve_are_logged(world, *, fault, caplog):
+    shard = (await world.config()).lookup(b"z")
+    if fault == "dead source":
+        world.kill(world.of(shard.gid)[0])
+        await world.move(shard.id, 3 - shard.gid)
+    else:
+        world.wipe_group(shard.gid)
+        await world.start_all()
+    (watch,) = await open_watches(world, 1)
+    await asyncio.sleep(20)
+    assert len(warnings(caplog)) == 1 and watch.age > 20
 
 
 @pytest.mark.processes

@@ -80,19 +80,18 @@ async def test_a_watch_that_may_not_reset_gives_up_a_group_that_has_left(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("leaves", [False, True])
-def test_a_watch_that_may_not_reset_waits_unless_the_controllers_confirm_that_its_group_has_left(leaves):
-    @with_two_groups
-    async def scenario(world):
-        clerk = world.clerk()
-        process, token = await lose_the_watched_group(world, clerk, leaves)
-        await clerk.put("a/1", "2")
-        if leaves:
-            await world.crash(world.of(CONTROLLER)[0])
-        async with clerk.watch("a/", after=token, reset=False) as watch:
-            event = asyncio.create_task(watch.next(60))
-            await asyncio.sleep(OPTIONS.give_up_seconds + 2)
-            assert not event.done()
-            await world.start(process)
-            assert (await event).value == b"2"
-
-    scenario()
+@with_two_groups
+async def test_a_watch_that_may_not_reset_waits_unless_the_controllers_confirm_that_its_group_has_left(
+    world, *, leaves
+):
+    clerk = world.clerk()
+    process, token = await lose_the_watched_group(world, clerk, leaves)
+    await clerk.put("a/1", "2")
+    if leaves:
+        await world.crash(world.of(CONTROLLER)[0])
+    async with clerk.watch("a/", after=token, reset=False) as watch:
+        event = asyncio.create_task(watch.next(60))
+        await asyncio.sleep(OPTIONS.give_up_seconds + 2)
+        assert not event.done()
+        await world.start(process)
+        assert (await event).value == b"2"

@@ -32,35 +32,29 @@ async def start_slow_move(world, shard=1, gid=2):
 
 
 @pytest.mark.parametrize(("change", "shard"), [*((change, 1) for change in CHANGES), ("merge 1", 2)])
-def test_with_wait_the_change_follows_the_move(change, shard):
-    @two_groups
-    async def scenario(world):
-        num = await start_slow_move(world, shard, 3 - shard)
-        done = await admin(world, f"{change} --wait")
-        assert done.exit_code == 0 and f"shard {shard} is moving" in done.stderr, done.output
-        assert f"configuration {num + 1}, every shard serves" in done.stdout
-
-    scenario()
+@two_groups
+async def test_with_wait_the_change_follows_the_move(world, *, change, shard):
+    num = await start_slow_move(world, shard, 3 - shard)
+    done = await admin(world, f"{change} --wait")
+    assert done.exit_code == 0 and f"shard {shard} is moving" in done.stderr, done.output
+    assert f"configuration {num + 1}, every shard serves" in done.stdout
 
 
 @pytest.mark.parametrize(
     ("change", "timeout"), [(CHANGES[0], 10), (CHANGES[1], 10), (CHANGES[1], 0.3), (CHANGES[1], 20)]
 )
-def test_without_wait_the_command_names_the_move_in_time_and_changes_nothing(change, timeout):
-    @two_groups
-    async def scenario(world):
-        num, began = await start_slow_move(world), world_time()
-        done = await admin(world, f"{change} --timeout {timeout} -o json")
-        assert timeout - 2 < world_time() - began < timeout
-        error = json.loads(done.stdout)["error"]
-        assert (done.exit_code, error["kind"]) == (1, "Moving")
-        assert "shard 1 is still on its way to group 2" in error["message"] and "--wait" in error["message"]
-        assert "controller" not in error["message"] and "come back" not in error["message"]
-        await world.settle()
-        await asyncio.sleep(10)
-        assert (await world.config()).num == num
-
-    scenario()
+@two_groups
+async def test_without_wait_the_command_names_the_move_in_time_and_changes_nothing(world, *, change, timeout):
+    num, began = await start_slow_move(world), world_time()
+    done = await admin(world, f"{change} --timeout {timeout} -o json")
+    assert timeout - 2 < world_time() - began < timeout
+    error = json.loads(done.stdout)["error"]
+    assert (done.exit_code, error["kind"]) == (1, "Moving")
+    assert "shard 1 is still on its way to group 2" in error["message"] and "--wait" in error["message"]
+    assert "controller" not in error["message"] and "come back" not in error["message"]
+    await world.settle()
+    await asyncio.sleep(10)
+    assert (await world.config()).num == num
 
 
 @two_groups
@@ -107,19 +101,18 @@ async def test_another_refusal_is_reported_at_once_and_without_advice_to_wait(wo
 
 @pytest.mark.parametrize("change", ["merge 1 2", "merge 1"])
 @pytest.mark.parametrize("shard", [1, 2])
-def test_a_merge_is_refused_at_once_if_either_shard_moves_to_a_group_that_is_down(change, shard):
-    @two_groups
-    async def scenario(world):
-        target = 3 - shard
-        await start_slow_move(world, shard, target)
-        world.kill(world.of(target)[0])
-        await asyncio.sleep(5)
-        began = world_time()
-        done = await admin(world, f"{change} --wait")
-        assert done.exit_code == 1 and world_time() - began < 15
-        assert f"shard {shard} " in done.stderr and "With --force" in done.stderr
-
-    scenario()
+@two_groups
+async def test_a_merge_is_refused_at_once_if_either_shard_moves_to_a_group_that_is_down(
+    world, *, change, shard
+):
+    target = 3 - shard
+    await start_slow_move(world, shard, target)
+    world.kill(world.of(target)[0])
+    await asyncio.sleep(5)
+    began = world_time()
+    done = await admin(world, f"{change} --wait")
+    assert done.exit_code == 1 and world_time() - began < 15
+    assert f"shard {shard} " in done.stderr and "With --force" in done.stderr
 
 
 @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3, preflight=True)

@@ -87,23 +87,20 @@ async def wait_during(world, line, later_change):
 
 @pytest.mark.parametrize("output", ["table", "json"])
 @pytest.mark.parametrize("command", ["move", "repeated move", "leave"])
-def test_a_move_that_is_undone_gets_a_warning_instead_of_a_summary(command, output):
-    @two_groups
-    async def scenario(world):
-        shard = await fill(world)
-        line, undo = f"move {shard.id} {3 - shard.gid}", partial(world.move, shard.id, shard.gid)
-        if command == "repeated move":
-            await admin(world, line)
-        elif command == "leave":
-            line, undo = f"leave {shard.gid}", partial(world.join, shard.gid)
-        result = await wait_during(world, f"{line} -o {output}", undo)
-        assert UNDONE in result.stderr and "took" not in result.stdout
-        assert ("has joined again" in result.stderr) == (command == "leave")
-        if output == "json":
-            document = json.loads(result.stdout)
-            assert (document["ok"], document["served"], document["moved"]) == (True, True, None)
-
-    scenario()
+@two_groups
+async def test_a_move_that_is_undone_gets_a_warning_instead_of_a_summary(world, *, command, output):
+    shard = await fill(world)
+    line, undo = f"move {shard.id} {3 - shard.gid}", partial(world.move, shard.id, shard.gid)
+    if command == "repeated move":
+        await admin(world, line)
+    elif command == "leave":
+        line, undo = f"leave {shard.gid}", partial(world.join, shard.gid)
+    result = await wait_during(world, f"{line} -o {output}", undo)
+    assert UNDONE in result.stderr and "took" not in result.stdout
+    assert ("has joined again" in result.stderr) == (command == "leave")
+    if output == "json":
+        document = json.loads(result.stdout)
+        assert (document["ok"], document["served"], document["moved"]) == (True, True, None)
 
 
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
@@ -222,23 +219,20 @@ async def test_a_target_lists_an_arrival_for_a_minute(world):
 
 
 @pytest.mark.parametrize("command", ["move", "json", "join"])
-def test_a_command_that_cancels_a_move_says_so(command):
-    @two_groups
-    async def scenario(world):
-        shard = await fill(world)
-        groups = (await world.config()).groups
-        line, undo = f"move {shard.id} {3 - shard.gid}", f"move {shard.id} {shard.gid} --wait"
-        if command == "join":
-            line, undo = f"leave {shard.gid}", f"join {shard.gid} {groups[shard.gid].addresses[0]} --wait"
-        await admin(world, line)
-        await asyncio.sleep(3)
-        if command == "json":
-            moved = json.loads(await admin(world, f"{undo} -o json"))["moved"]
-            assert moved == {"seconds": mock.ANY, "bytes": 0, "partial": False}
-        else:
-            assert (await admin(world, undo)).endswith("serves\n1 unfinished move was cancelled\n")
-
-    scenario()
+@two_groups
+async def test_a_command_that_cancels_a_move_says_so(world, *, command):
+    shard = await fill(world)
+    groups = (await world.config()).groups
+    line, undo = f"move {shard.id} {3 - shard.gid}", f"move {shard.id} {shard.gid} --wait"
+    if command == "join":
+        line, undo = f"leave {shard.gid}", f"join {shard.gid} {groups[shard.gid].addresses[0]} --wait"
+    await admin(world, line)
+    await asyncio.sleep(3)
+    if command == "json":
+        moved = json.loads(await admin(world, f"{undo} -o json"))["moved"]
+        assert moved == {"seconds": mock.ANY, "bytes": 0, "partial": False}
+    else:
+        assert (await admin(world, undo)).endswith("serves\n1 unfinished move was cancelled\n")
 
 
 @two_groups

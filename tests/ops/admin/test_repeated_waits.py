@@ -47,18 +47,15 @@ async def test_a_repeated_move_waits_until_the_shard_has_arrived(world):
 
 
 @pytest.mark.parametrize("options", [(), ("--if-new",)])
-def test_a_repeated_join_waits_until_its_shards_have_arrived(options):
-    @in_world(groups=(1,), shards=2, **SMALL)
-    async def scenario(world):
-        console, join = Console(world), ("join", "2", *await world.start_group(2))
-        block(world, 1, 2)
-        assert (await console.type("admin", *join)).exit_code == 0
-        for other in join, ("join", "2", "elsewhere:1", "--wait"), (*join, "3", "elsewhere:1", "--wait"):
-            assert_refused(await console.type("admin", *other), 1, "group 2 has already joined")
-        await assert_waits_for_the_network(world, *join, *options)
-        assert_refused(await console.type("admin", *join), 1, "group 2 has already joined")
-
-    scenario()
+@in_world(groups=(1,), shards=2, **SMALL)
+async def test_a_repeated_join_waits_until_its_shards_have_arrived(world, *, options):
+    console, join = Console(world), ("join", "2", *await world.start_group(2))
+    block(world, 1, 2)
+    assert (await console.type("admin", *join)).exit_code == 0
+    for other in join, ("join", "2", "elsewhere:1", "--wait"), (*join, "3", "elsewhere:1", "--wait"):
+        assert_refused(await console.type("admin", *other), 1, "group 2 has already joined")
+    await assert_waits_for_the_network(world, *join, *options)
+    assert_refused(await console.type("admin", *join), 1, "group 2 has already joined")
 
 
 @in_world(groups=(1, 2), shards=2, **SMALL)
@@ -78,34 +75,31 @@ async def test_a_repeated_leave_waits_even_if_its_moves_are_stuck(world):
 
 
 @pytest.mark.parametrize("fault", ["dead", "dead source", "lost disks", "stuck move"])
-def test_an_unrelated_fault_fails_no_wait(fault):
-    @in_world(groups=(1, 2, 3, 4), shards=4, **SMALL)
-    async def scenario(world):
-        console, shard = Console(world), await shard_of(world, 1)
-        if fault == "stuck move":
-            block(world, 3, 4)
-        elif fault == "lost disks":
-            world.wipe_group(3)
-            await world.start_all()
-        else:
-            world.kill(world.of(3)[0])
-        if fault in ("dead source", "stuck move"):
-            await world.move((await shard_of(world, 3)).id, 4)
-        await asyncio.sleep(15 if fault == "stuck move" else 1)
+@in_world(groups=(1, 2, 3, 4), shards=4, **SMALL)
+async def test_an_unrelated_fault_fails_no_wait(world, *, fault):
+    console, shard = Console(world), await shard_of(world, 1)
+    if fault == "stuck move":
+        block(world, 3, 4)
+    elif fault == "lost disks":
+        world.wipe_group(3)
+        await world.start_all()
+    else:
+        world.kill(world.of(3)[0])
+    if fault in ("dead source", "stuck move"):
+        await world.move((await shard_of(world, 3)).id, 4)
+    await asyncio.sleep(15 if fault == "stuck move" else 1)
 
-        moved = await console.type("admin", "move", str(shard.id), "2", *SHORT_WAIT)
-        assert moved.exit_code == 0 and "the shards of this command serve" in moved.stdout, moved.output
-        assert "a fault holds up 1 unrelated shard;" in moved.stderr
-        assert (await world.overview()).shards(2)[shard.id].state == "SERVING"
-        key = (shard.start or b" ").decode() + "x"
-        commands = [("split", str(shard.id), key), ("merge", str(shard.id))]
-        if fault in ("dead", "lost disks"):  # Otherwise group 3 has no shard, and a leave would give it one.
-            commands.append(("leave", "1"))
-        for command in commands:
-            done = await console.type("admin", *command, *SHORT_WAIT, "-o", "json")
-            assert done.exit_code == 0 and json.loads(done.stdout)["served"], done.output
-
-    scenario()
+    moved = await console.type("admin", "move", str(shard.id), "2", *SHORT_WAIT)
+    assert moved.exit_code == 0 and "the shards of this command serve" in moved.stdout, moved.output
+    assert "a fault holds up 1 unrelated shard;" in moved.stderr
+    assert (await world.overview()).shards(2)[shard.id].state == "SERVING"
+    key = (shard.start or b" ").decode() + "x"
+    commands = [("split", str(shard.id), key), ("merge", str(shard.id))]
+    if fault in ("dead", "lost disks"):  # Otherwise group 3 has no shard, and a leave would give it one.
+        commands.append(("leave", "1"))
+    for command in commands:
+        done = await console.type("admin", *command, *SHORT_WAIT, "-o", "json")
+        assert done.exit_code == 0 and json.loads(done.stdout)["served"], done.output
 
 
 @in_world(groups=(1, 2, 3), shards=3, **SMALL)

@@ -78,17 +78,14 @@ async def test_later_changes_do_not_hide_a_split_or_a_merge(world):
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_a_merge_that_overlaps_its_repetition_happens_once(force):
-    @in_world(groups=(1,), shards=3, replicas=1, controllers=3)
-    async def scenario(world):
-        clients = [Session(tuple(world.controllers), world._dialer).controller for _ in range(2)]
-        merge = pb.MergeShard(shard=1, right=2, force=force)
-        calls = [client.admin(pb.AdminRequest(merge=merge), 10.0) for client in clients]
-        results = await asyncio.gather(*calls, return_exceptions=True)
-        assert [each.kind for each in results if isinstance(each, AdminRefused)] == ["UnknownShard"]
-        assert sorted((await world.config()).by_id) == [1, 3]
-
-    scenario()
+@in_world(groups=(1,), shards=3, replicas=1, controllers=3)
+async def test_a_merge_that_overlaps_its_repetition_happens_once(world, *, force):
+    clients = [Session(tuple(world.controllers), world._dialer).controller for _ in range(2)]
+    merge = pb.MergeShard(shard=1, right=2, force=force)
+    calls = [client.admin(pb.AdminRequest(merge=merge), 10.0) for client in clients]
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert [each.kind for each in results if isinstance(each, AdminRefused)] == ["UnknownShard"]
+    assert sorted((await world.config()).by_id) == [1, 3]
 
 
 @small_world

@@ -190,20 +190,19 @@ def test_an_expired_request_is_repeated_only_if_no_attempt_may_have_arrived(firs
 @pytest.mark.parametrize(
     ("options", "outage_seconds", "exit_code"), [((), 30, 0), (("--wait-timeout", "5"), 8, 3)]
 )
-def test_wait_outlasts_the_controllers_until_its_own_timeout(options, outage_seconds, exit_code):
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
-    async def scenario(world):
-        (controller,), (source,) = world.of(0), world.of(2)
-        world.kill(source)
-        command = ("admin", "leave", "2", "--force", "--wait", "--timeout", "1", *options)
-        waiting = asyncio.ensure_future(Console(world).type(*command))
-        await asyncio.sleep(3)
-        world.kill(controller)
-        await asyncio.sleep(outage_seconds)
-        assert waiting.done() == bool(exit_code)
-        await world.start_all()
-        result = await waiting
-        assert result.exit_code == exit_code, result.output
-        assert ("is made, but no controller replied within 1 s" in result.stderr) == bool(exit_code)
-
-    scenario()
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_wait_outlasts_the_controllers_until_its_own_timeout(
+    world, *, options, outage_seconds, exit_code
+):
+    (controller,), (source,) = world.of(0), world.of(2)
+    world.kill(source)
+    command = ("admin", "leave", "2", "--force", "--wait", "--timeout", "1", *options)
+    waiting = asyncio.ensure_future(Console(world).type(*command))
+    await asyncio.sleep(3)
+    world.kill(controller)
+    await asyncio.sleep(outage_seconds)
+    assert waiting.done() == bool(exit_code)
+    await world.start_all()
+    result = await waiting
+    assert result.exit_code == exit_code, result.output
+    assert ("is made, but no controller replied within 1 s" in result.stderr) == bool(exit_code)

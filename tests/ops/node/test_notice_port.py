@@ -21,6 +21,7 @@ from shardkv_ops.node.notice_port import (
     NoticeDialer,
     NoticePort,
 )
+from tests.helpers.runners import run_with
 from tests.wire.own_ca import new_ca, new_leaf, revocation_list, write_files
 from tests.wire.streams import run_scenario
 
@@ -60,23 +61,21 @@ async def port_and_dialer(server, client):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("by_list", [False, True])
-def test_a_revoked_node_may_ask_and_nothing_else(tmp_path, by_list):
-    async def scenario():
-        leaf = new_leaf(CA)
-        old = files(tmp_path / "old", leaf)
-        witness = files(tmp_path / "witness", crl=revocation_list(CA, leaf) if by_list else None)
-        if not by_list:
-            revoke(witness, old)
-        async with port_and_dialer(witness, old) as (address, call):
-            assert await call(QUESTION) == ok_reply(QUESTION.encode())
-            for method in ("node.status", "node.found", "ctl.query"):
-                assert (await call(method))[0] == Code.DENIED
-            ordinary = TcpDialer("c", old)
-            with pytest.raises(Unreachable):
-                await ordinary.call(address, QUESTION, b"", 10.0)
-            await ordinary.close()
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_revoked_node_may_ask_and_nothing_else(*, tmp_path, by_list):
+    leaf = new_leaf(CA)
+    old = files(tmp_path / "old", leaf)
+    witness = files(tmp_path / "witness", crl=revocation_list(CA, leaf) if by_list else None)
+    if not by_list:
+        revoke(witness, old)
+    async with port_and_dialer(witness, old) as (address, call):
+        assert await call(QUESTION) == ok_reply(QUESTION.encode())
+        for method in ("node.status", "node.found", "ctl.query"):
+            assert (await call(method))[0] == Code.DENIED
+        ordinary = TcpDialer("c", old)
+        with pytest.raises(Unreachable):
+            await ordinary.call(address, QUESTION, b"", 10.0)
+        await ordinary.close()
 
 
 @asynccontextmanager
@@ -94,79 +93,67 @@ async def without_certificate(directory):
             await connection.close()
 
 
-def test_a_caller_without_a_certificate_reaches_only_the_notices(tmp_path):
-    async def scenario():
-        async with without_certificate(tmp_path) as connection:
-            assert (await connection.call(QUESTION, bytes(SMALL_PAYLOAD_BYTES), 10.0))[0] == Code.OK
-            assert (await connection.call("node.status", b"", 10.0))[0] == Code.DENIED
-            assert (await connection.call(QUESTION, bytes(SMALL_PAYLOAD_BYTES + 1), 10.0))[0] != Code.OK
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_caller_without_a_certificate_reaches_only_the_notices(*, tmp_path):
+    async with without_certificate(tmp_path) as connection:
+        assert (await connection.call(QUESTION, bytes(SMALL_PAYLOAD_BYTES), 10.0))[0] == Code.OK
+        assert (await connection.call("node.status", b"", 10.0))[0] == Code.DENIED
+        assert (await connection.call(QUESTION, bytes(SMALL_PAYLOAD_BYTES + 1), 10.0))[0] != Code.OK
 
 
-def test_a_stream_without_a_certificate_ends_after_a_few_calls(tmp_path):
-    async def scenario():
-        async with without_certificate(tmp_path) as connection:
-            for _ in range(MAX_CALLS_PER_STREAM):
-                assert (await connection.call(QUESTION, b"", 10.0))[0] == Code.OK
-            with pytest.raises(ConnectionBroken):
-                await connection.call(QUESTION, b"", 10.0)
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_stream_without_a_certificate_ends_after_a_few_calls(*, tmp_path):
+    async with without_certificate(tmp_path) as connection:
+        for _ in range(MAX_CALLS_PER_STREAM):
+            assert (await connection.call(QUESTION, b"", 10.0))[0] == Code.OK
+        with pytest.raises(ConnectionBroken):
+            await connection.call(QUESTION, b"", 10.0)
 
 
-def test_rejected_calls_count_against_the_bytes_of_such_a_stream(tmp_path):
-    async def scenario():
-        async with without_certificate(tmp_path) as connection:
-            half = bytes(MAX_BYTES_PER_STREAM // 2)
-            assert (await connection.call("node.status", half, 10.0))[0] == Code.DENIED
-            with pytest.raises(ConnectionBroken):
-                for _ in range(2):  # The rejection of a large call may leave before all of it has arrived.
-                    await connection.call("node.status", half, 10.0)
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_rejected_calls_count_against_the_bytes_of_such_a_stream(*, tmp_path):
+    async with without_certificate(tmp_path) as connection:
+        half = bytes(MAX_BYTES_PER_STREAM // 2)
+        assert (await connection.call("node.status", half, 10.0))[0] == Code.DENIED
+        with pytest.raises(ConnectionBroken):
+            for _ in range(2):  # The rejection of a large call may leave before all of it has arrived.
+                await connection.call("node.status", half, 10.0)
 
 
 @pytest.mark.parametrize("by_list", [False, True])
-def test_a_revoked_node_is_invited_but_never_asked(tmp_path, by_list):
-    async def scenario():
-        leaf = new_leaf(CA)
-        old = files(tmp_path / "old", leaf)
-        healthy = files(tmp_path / "healthy", crl=revocation_list(CA, leaf) if by_list else None)
-        async with port_and_dialer(old, healthy) as (_, call):
-            if not by_list:
-                assert (await call(QUESTION))[0] == Code.OK
-                revoke(healthy, old)
-            with pytest.raises(Unreachable, match="revoked"):
-                await call(QUESTION)
-            assert (await call(INVITATION))[0] == Code.OK
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_revoked_node_is_invited_but_never_asked(*, tmp_path, by_list):
+    leaf = new_leaf(CA)
+    old = files(tmp_path / "old", leaf)
+    healthy = files(tmp_path / "healthy", crl=revocation_list(CA, leaf) if by_list else None)
+    async with port_and_dialer(old, healthy) as (_, call):
+        if not by_list:
+            assert (await call(QUESTION))[0] == Code.OK
+            revoke(healthy, old)
+        with pytest.raises(Unreachable, match="revoked"):
+            await call(QUESTION)
+        assert (await call(INVITATION))[0] == Code.OK
 
 
 @pytest.mark.parametrize(
     ("issuer", "uri"),
     [(CA, None), (CA, "shardkv://other"), (CA, "shardkv://c/group/1"), (new_ca("other"), "shardkv://c")],
 )
-def test_only_the_certificate_of_one_of_our_nodes_may_reply(tmp_path, issuer, uri):
-    async def scenario():
-        server = files(tmp_path / "server", new_leaf(issuer, uri=uri), trusted=issuer)
-        async with port_and_dialer(server, files(tmp_path / "client")) as (_, call):
-            with pytest.raises(Unreachable, match="certificate"):
-                await call(QUESTION)
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_only_the_certificate_of_one_of_our_nodes_may_reply(*, tmp_path, issuer, uri):
+    server = files(tmp_path / "server", new_leaf(issuer, uri=uri), trusted=issuer)
+    async with port_and_dialer(server, files(tmp_path / "client")) as (_, call):
+        with pytest.raises(Unreachable, match="certificate"):
+            await call(QUESTION)
 
 
-def test_a_renewed_revocation_list_is_used_for_the_next_question(tmp_path):
-    async def scenario():
-        own, other = new_leaf(CA), new_leaf(CA)
-        client = files(tmp_path / "client", own, crl=revocation_list(CA))
-        async with port_and_dialer(files(tmp_path / "server", other), client) as (_, call):
-            assert (await call(QUESTION))[0] == Code.OK
-            files(tmp_path / "client", own, crl=revocation_list(CA, other))
-            await client.reload_if_changed()
-            with pytest.raises(Unreachable, match="revoked"):
-                await call(QUESTION)
-
-    run_scenario(scenario)
+@run_with(run_scenario)
+async def test_a_renewed_revocation_list_is_used_for_the_next_question(*, tmp_path):
+    own, other = new_leaf(CA), new_leaf(CA)
+    client = files(tmp_path / "client", own, crl=revocation_list(CA))
+    async with port_and_dialer(files(tmp_path / "server", other), client) as (_, call):
+        assert (await call(QUESTION))[0] == Code.OK
+        files(tmp_path / "client", own, crl=revocation_list(CA, other))
+        await client.reload_if_changed()
+        with pytest.raises(Unreachable, match="revoked"):
+            await call(QUESTION)

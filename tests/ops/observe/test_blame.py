@@ -57,29 +57,26 @@ def test_recover_is_not_advised_while_logins_may_be_to_blame(states, may_lack_ma
 
 @pytest.mark.costly
 @pytest.mark.parametrize("has_left", [False, True])
-def test_a_delayed_move_that_ends_between_two_statuses_is_not_lost(monkeypatch, has_left):
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
-    async def scenario(world):
-        (source,) = world.of(2)
-        await world.settle()
-        # The source runs, but does not learn of the move.
-        world.network.isolate(source.address, world.controllers)
-        await (world.leave(2) if has_left else world.move(2, 1))
-        await asyncio.sleep(15)
-        assert (await world.overview()).shards(1)[2].reason == "not_learned"
-        fetch_status = collecting.fetch_status
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_a_delayed_move_that_ends_between_two_statuses_is_not_lost(world, *, monkeypatch, has_left):
+    (source,) = world.of(2)
+    await world.settle()
+    # The source runs, but does not learn of the move.
+    world.network.isolate(source.address, world.controllers)
+    await (world.leave(2) if has_left else world.move(2, 1))
+    await asyncio.sleep(15)
+    assert (await world.overview()).shards(1)[2].reason == "not_learned"
+    fetch_status = collecting.fetch_status
 
-        async def fetch_after_the_move(dialer, address, *arguments, **options):
-            if address == source.address and world.network.blocked_links:
-                await asyncio.sleep(0.1)  # The target replies meanwhile.
-                world.network.blocked_links = set()
-                while 2 in source.server.status().shards:
-                    await asyncio.sleep(0.1)
-            return await fetch_status(dialer, address, *arguments, **options)
+    async def fetch_after_the_move(dialer, address, *arguments, **options):
+        if address == source.address and world.network.blocked_links:
+            await asyncio.sleep(0.1)  # The target replies meanwhile.
+            world.network.blocked_links = set()
+            while 2 in source.server.status().shards:
+                await asyncio.sleep(0.1)
+        return await fetch_status(dialer, address, *arguments, **options)
 
-        monkeypatch.setattr(collecting, "fetch_status", fetch_after_the_move)
-        status = (await Console(world).type("status")).stdout
-        assert not world.network.blocked_links
-        assert "LOST" not in status and "2 of 2 shards serve" in status, status
-
-    scenario()
+    monkeypatch.setattr(collecting, "fetch_status", fetch_after_the_move)
+    status = (await Console(world).type("status")).stdout
+    assert not world.network.blocked_links
+    assert "LOST" not in status and "2 of 2 shards serve" in status, status

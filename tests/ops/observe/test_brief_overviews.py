@@ -22,6 +22,7 @@ from shardkv_ops.observe.diagnosing.verdict import health_json
 from tests.ops.observe.large_cluster import LargeCluster
 from tests.ops.observe.user_views import filter_for_user
 from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 @pytest.fixture(autouse=True)
@@ -124,19 +125,15 @@ def test_a_lagging_controller_shows_the_latest_map_and_leaves_its_own_alone(has_
     assert (cluster.sent_bytes["ctl.query"] < 1000) == has_changes
 
 
-def test_replies_that_arrive_together_are_parsed_in_separate_loop_iterations():
-    async def main():
-        cluster = LargeCluster(3, 30)
-        calls = [
-            asyncio.create_task(request_status(cluster, at, "kv.status", 1, BRIEF)) for at in cluster.gid_at
-        ]
-        done = [0]
-        while done[-1] < len(calls):
-            await asyncio.sleep(0)
-            done.append(sum(call.done() for call in calls))
-        assert set(done) == set(range(len(calls) + 1))
-
-    loop.run(main())
+@in_virtual_time
+async def test_replies_that_arrive_together_are_parsed_in_separate_loop_iterations():
+    cluster = LargeCluster(3, 30)
+    calls = [asyncio.create_task(request_status(cluster, at, "kv.status", 1, BRIEF)) for at in cluster.gid_at]
+    done = [0]
+    while done[-1] < len(calls):
+        await asyncio.sleep(0)
+        done.append(sum(call.done() for call in calls))
+    assert set(done) == set(range(len(calls) + 1))
 
 
 def browser_of(cluster, visibility=ALL_KEYS):
@@ -155,48 +152,42 @@ def browser_of(cluster, visibility=ALL_KEYS):
 
 
 @pytest.mark.parametrize("visibility", [ALL_KEYS, KeyVisibility((b"user/00001",))])
-def test_the_json_of_the_page_stays_complete(visibility):
-    async def main():
-        cluster = LargeCluster(3, 30)
-        cluster.start_move(1, 2)
-        cluster.dead.update(cluster.members[3])
-        full = await cluster.full_overview()
-        shown, loads = filter_for_user(full, LoadTracker().update(full, 0.0), visibility)
-        get = browser_of(cluster, visibility)
-        times = {"seconds": 0, "history": []}
-        expected = page_json("name", shown, 0, loads, visibility=visibility)
-        assert await get("/api/cluster") | times == expected
-        assert await get("/api/summary") | times == expected | {"shards": None}
-
-    loop.run(main())
+@in_virtual_time
+async def test_the_json_of_the_page_stays_complete(visibility):
+    cluster = LargeCluster(3, 30)
+    cluster.start_move(1, 2)
+    cluster.dead.update(cluster.members[3])
+    full = await cluster.full_overview()
+    shown, loads = filter_for_user(full, LoadTracker().update(full, 0.0), visibility)
+    get = browser_of(cluster, visibility)
+    times = {"seconds": 0, "history": []}
+    expected = page_json("name", shown, 0, loads, visibility=visibility)
+    assert await get("/api/cluster") | times == expected
+    assert await get("/api/summary") | times == expected | {"shards": None}
 
 
-def test_the_reads_of_a_shard_are_unknown_if_a_replica_stops_replying_after_the_overview():
-    async def main():
-        cluster = LargeCluster(2, 30)
-        view = cluster.view()
-        overview = await view.overview()
-        cluster.dead.add(cluster.members[2][2])
-        counters = await view.shard_counters(overview)
-        assert (counters[1][1]["reads"], counters[2][2].get("reads"), counters[2][2]["writes"]) == (3, None, 2)
-
-    loop.run(main())
+@in_virtual_time
+async def test_the_reads_of_a_shard_are_unknown_if_a_replica_stops_replying_after_the_overview():
+    cluster = LargeCluster(2, 30)
+    view = cluster.view()
+    overview = await view.overview()
+    cluster.dead.add(cluster.members[2][2])
+    counters = await view.shard_counters(overview)
+    assert (counters[1][1]["reads"], counters[2][2].get("reads"), counters[2][2]["writes"]) == (3, None, 2)
 
 
 @pytest.mark.parametrize(("path", "seconds"), [("/api/summary", 1.5), ("/api/cluster", 5.0)])
-def test_a_costly_document_is_cached_for_longer(monkeypatch, path, seconds):
+@in_virtual_time
+async def test_a_costly_document_is_cached_for_longer(monkeypatch, path, seconds):
     monkeypatch.setattr("shardkv_addons.web.server.CACHE_REPLICAS", 3)
     monkeypatch.setattr("shardkv_addons.web.server.CACHE_SHARDS", 3)
 
-    async def main():
-        get = browser_of(LargeCluster(3, 30))
-        first = await get(path)
-        await asyncio.sleep(seconds - 0.1)
-        assert await get(path) == first
-        await asyncio.sleep(0.2)
-        assert await get(path) != first
-
-    loop.run(main())
+    get = browser_of(LargeCluster(3, 30))
+    first = await get(path)
+    await asyncio.sleep(seconds - 0.1)
+    assert await get(path) == first
+    await asyncio.sleep(0.2)
+    assert await get(path) != first
 
 
 def test_many_replicas_are_sampled_less_often_and_still_have_rates():

@@ -114,18 +114,17 @@ async def test_a_replica_that_restarts_while_it_reads_the_backlog_needs_no_secon
 
 
 @pytest.mark.parametrize(("state_units", "snapshots"), [(100, 0), (20, 1)])
-def test_a_stopped_follower_gets_a_snapshot_only_if_that_is_cheaper(state_units: int, snapshots: int) -> None:
-    @in_world(3, compact_bytes=UNIT)
-    async def scenario(world: RaftWorld) -> None:
-        scene = await Scene(world).start(state_units * UNIT)
-        stopped = await scene.stop_follower()
-        await scene.write(15 * UNIT)
-        assert bool(scene.files()) != bool(snapshots)
-        await world.start([stopped])
-        await scene.finish()
-        assert scene.snapshots == snapshots
-
-    scenario()
+@in_world(3, compact_bytes=UNIT)
+async def test_a_stopped_follower_gets_a_snapshot_only_if_that_is_cheaper(
+    world: RaftWorld, *, state_units: int, snapshots: int
+) -> None:
+    scene = await Scene(world).start(state_units * UNIT)
+    stopped = await scene.stop_follower()
+    await scene.write(15 * UNIT)
+    assert bool(scene.files()) != bool(snapshots)
+    await world.start([stopped])
+    await scene.finish()
+    assert scene.snapshots == snapshots
 
 
 @in_world(3, compact_bytes=UNIT)
@@ -149,52 +148,48 @@ async def test_a_new_leader_retains_entries_for_a_follower_that_it_has_never_rea
         fast=1,
     ),
 )
-def test_the_backlog_is_bounded_and_the_status_says_by_what(state_units, spare_units, reason) -> None:
-    @in_world(3, compact_bytes=UNIT)
-    async def scenario(world: RaftWorld) -> None:
-        scene = await Scene(world).start(state_units * UNIT)
+@in_world(3, compact_bytes=UNIT)
+async def test_the_backlog_is_bounded_and_the_status_says_by_what(
+    world: RaftWorld, *, state_units, spare_units, reason
+) -> None:
+    scene = await Scene(world).start(state_units * UNIT)
 
-        async def free() -> int:
-            return (5 + spare_units) * UNIT - scene.leader.backlog.size_bytes
+    async def free() -> int:
+        return (5 + spare_units) * UNIT - scene.leader.backlog.size_bytes
 
-        watching = asyncio.create_task(monitor_disk_space(scene.leader, free, 5 * UNIT))
-        adding = await scene.add_replica()
-        for _ in range(30):
-            await scene.write(UNIT)
-            assert scene.leader.backlog.size_bytes <= min(2 * state_units, spare_units) * UNIT
-        assert reason in status(scene.leader).catching_up["4"].reason and not scene.files()
-        scene.arrives.set()
-        await adding
-        await scene.finish()
-        watching.cancel()
-        assert scene.snapshots == 2
-
-    scenario()
+    watching = asyncio.create_task(monitor_disk_space(scene.leader, free, 5 * UNIT))
+    adding = await scene.add_replica()
+    for _ in range(30):
+        await scene.write(UNIT)
+        assert scene.leader.backlog.size_bytes <= min(2 * state_units, spare_units) * UNIT
+    assert reason in status(scene.leader).catching_up["4"].reason and not scene.files()
+    scene.arrives.set()
+    await adding
+    await scene.finish()
+    watching.cancel()
+    assert scene.snapshots == 2
 
 
 @pytest.mark.parametrize("fault", ["flipped bit", "bad sector", "deleted", "restart", "transfer"])
-def test_a_lost_backlog_costs_only_a_snapshot(fault: str) -> None:
-    @in_world(3, compact_bytes=UNIT)
-    async def scenario(world: RaftWorld) -> None:
-        scene = await Scene(world).start(state_bytes=100 * UNIT)
-        stopped, leader = await scene.stop_follower(), scene.leader
-        await scene.write(10 * UNIT)
-        name = scene.files()[3]
-        if fault == "flipped bit":
-            world.disks[leader.id].flip(name, 100)
-        elif fault == "bad sector":
-            world.disks[leader.id].add_bad_sector(name)
-        elif fault == "deleted":  # An operator who needs space may well do this.
-            del world.disks[leader.id]._names[name]
-        elif fault == "restart":
-            await world.restart(leader.id)
-        else:
-            leader.node.transfer_leadership(next(n for n in world.ids if n not in (leader.id, stopped)))
-        await world.start([stopped])
-        await scene.finish()
-        assert not any(replica.node.fault for replica in world.replicas.values())
-
-    scenario()
+@in_world(3, compact_bytes=UNIT)
+async def test_a_lost_backlog_costs_only_a_snapshot(world: RaftWorld, *, fault: str) -> None:
+    scene = await Scene(world).start(state_bytes=100 * UNIT)
+    stopped, leader = await scene.stop_follower(), scene.leader
+    await scene.write(10 * UNIT)
+    name = scene.files()[3]
+    if fault == "flipped bit":
+        world.disks[leader.id].flip(name, 100)
+    elif fault == "bad sector":
+        world.disks[leader.id].add_bad_sector(name)
+    elif fault == "deleted":  # An operator who needs space may well do this.
+        del world.disks[leader.id]._names[name]
+    elif fault == "restart":
+        await world.restart(leader.id)
+    else:
+        leader.node.transfer_leadership(next(n for n in world.ids if n not in (leader.id, stopped)))
+    await world.start([stopped])
+    await scene.finish()
+    assert not any(replica.node.fault for replica in world.replicas.values())
 
 
 @in_world(
@@ -249,25 +244,22 @@ async def test_a_follower_keeps_entries_for_a_reader_within_the_bound(world) -> 
 
 
 @pytest.mark.parametrize("fault", ["flipped bit", "snapshot"])
-def test_a_reader_never_gets_entries_from_a_backlog_with_a_gap(fault: str) -> None:
-    @in_world(3, compact_bytes=UNIT)
-    async def scenario(world: RaftWorld) -> None:
-        scene, follower, after = await follower_with_reader(world)
-        if fault == "flipped bit":
-            world.disks[follower.id].flip(scene.files(follower.id)[0], 100)
-        else:
-            world.network.isolate(f"n{follower.id}", [f"n{node}" for node in world.ids])
-            await scene.write(30 * UNIT)
-            world.network.heal()
-            scene.arrives.set()
-            await world.converge()
-            assert scene.snapshots
-        await scene.write(3 * UNIT)
-        assert not await follower.backlog.read(after)
-        position = follower.backlog.oldest_index
-        while entries := await follower.backlog.read(position):
-            assert entries[0].index == position + 1
-            position = entries[-1].index
-        assert after < follower.backlog.oldest_index < position == follower.core.log.base_index
-
-    scenario()
+@in_world(3, compact_bytes=UNIT)
+async def test_a_reader_never_gets_entries_from_a_backlog_with_a_gap(world: RaftWorld, *, fault: str) -> None:
+    scene, follower, after = await follower_with_reader(world)
+    if fault == "flipped bit":
+        world.disks[follower.id].flip(scene.files(follower.id)[0], 100)
+    else:
+        world.network.isolate(f"n{follower.id}", [f"n{node}" for node in world.ids])
+        await scene.write(30 * UNIT)
+        world.network.heal()
+        scene.arrives.set()
+        await world.converge()
+        assert scene.snapshots
+    await scene.write(3 * UNIT)
+    assert not await follower.backlog.read(after)
+    position = follower.backlog.oldest_index
+    while entries := await follower.backlog.read(position):
+        assert entries[0].index == position + 1
+        position = entries[-1].index
+    assert after < follower.backlog.oldest_index < position == follower.core.log.base_index

@@ -22,7 +22,7 @@ from shardkv.raft.wal import RecoveredLog, open_wal
 from shardkv.storage.memory import MemoryEngine
 from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import SimDisk
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.raft.group import RaftWorld, in_world
 
 
@@ -48,40 +48,33 @@ class Installs:
         self.installed.append(self.sink.data)
 
 
-def test_a_snapshot_that_the_log_overtakes_during_verification_is_not_installed() -> None:
-    async def scenario() -> None:
-        installs = Installs()
-        installs.on_look = lambda: setattr(installs, "overtaken", True)
-        reply = await installs.receiver.receive(chunk(b"state"), 1)
-        assert reply == InstallSnapshotReply(9, 0, 5, True, 7)
-        assert not installs.installed
-
-    run(scenario())
+@in_virtual_time
+async def test_a_snapshot_that_the_log_overtakes_during_verification_is_not_installed() -> None:
+    installs = Installs()
+    installs.on_look = lambda: setattr(installs, "overtaken", True)
+    reply = await installs.receiver.receive(chunk(b"state"), 1)
+    assert reply == InstallSnapshotReply(9, 0, 5, True, 7)
+    assert not installs.installed
 
 
-def test_a_corrupt_chunk_is_requested_again() -> None:
-    async def scenario() -> None:
-        installs = Installs()
-        whole = chunk(b"state", total=10)
-        damaged = InstallSnapshot(9, 1, 10, 0, b"stale", whole.crc, 7)
-        for sent, wanted in ((damaged, 0), (whole, 5), (chunk(b" here", 5, 10), 10)):
-            reply = await installs.receiver.receive(sent, 1)
-            assert reply is not None and reply.offset == wanted
-        assert installs.installed == [b"state here"]
-
-    run(scenario())
+@in_virtual_time
+async def test_a_corrupt_chunk_is_requested_again() -> None:
+    installs = Installs()
+    whole = chunk(b"state", total=10)
+    damaged = InstallSnapshot(9, 1, 10, 0, b"stale", whole.crc, 7)
+    for sent, wanted in ((damaged, 0), (whole, 5), (chunk(b" here", 5, 10), 10)):
+        reply = await installs.receiver.receive(sent, 1)
+        assert reply is not None and reply.offset == wanted
+    assert installs.installed == [b"state here"]
 
 
-def test_a_flush_does_not_cover_a_snapshot_that_was_not_installed() -> None:
+@in_virtual_time
+async def test_a_flush_does_not_cover_a_snapshot_that_was_not_installed() -> None:
     """Otherwise the log would be compacted up to the snapshot, beyond what the replica has applied."""
-
-    async def scenario() -> None:
-        machine = MemoryEngine(SimDisk(Random(1)).open())
-        machine.write((), {b"k": b"v"}, SnapshotMeta(5, 1))
-        await machine.make_durable(pack_state(SnapshotMeta(9, 1), machine.dump()))
-        assert await machine.flush() == 5
-
-    run(scenario())
+    machine = MemoryEngine(SimDisk(Random(1)).open())
+    machine.write((), {b"k": b"v"}, SnapshotMeta(5, 1))
+    await machine.make_durable(pack_state(SnapshotMeta(9, 1), machine.dump()))
+    assert await machine.flush() == 5
 
 
 @in_world(1)
@@ -145,16 +138,14 @@ def test_a_log_that_a_snapshot_replaced_names_no_members() -> None:
     assert core.membership == known and core.log.last_index == 5
 
 
-def test_the_term_of_a_snapshot_is_durable_before_the_replica_sends_messages() -> None:
-    async def scenario() -> None:
-        disk = SimDisk(Random(1))
-        wal, _ = await open_wal(disk.open(), Random(1))
-        await wal.append(HardState(2, 3), ())
-        assert await wal.raise_term_to(2) == HardState(2, 3), "the vote is kept"
-        assert await wal.raise_term_to(5) == HardState(5)
-        wal.close()
-        disk.crash(power=True)
-        _, recovered = await open_wal(disk.open(), Random(1))
-        assert recovered.hard_state == HardState(5)
-
-    run(scenario())
+@in_virtual_time
+async def test_the_term_of_a_snapshot_is_durable_before_the_replica_sends_messages() -> None:
+    disk = SimDisk(Random(1))
+    wal, _ = await open_wal(disk.open(), Random(1))
+    await wal.append(HardState(2, 3), ())
+    assert await wal.raise_term_to(2) == HardState(2, 3), "the vote is kept"
+    assert await wal.raise_term_to(5) == HardState(5)
+    wal.close()
+    disk.crash(power=True)
+    _, recovered = await open_wal(disk.open(), Random(1))
+    assert recovered.hard_state == HardState(5)

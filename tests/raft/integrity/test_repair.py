@@ -22,6 +22,7 @@ from tests.raft.integrity.repairs import fill, history_of
 from tests.sim import loop
 from tests.sim.environment.disk import SimDirectory, SimDisk
 from tests.sim.environment.network import NetworkFaults
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.raft.group import RaftWorld, in_world
 from tests.sim.world import World
 from tests.sim.world import in_world as in_cluster
@@ -260,35 +261,30 @@ async def test_a_corrupt_corruption_history_counts_as_corruption(world: RaftWorl
 
 @pytest.mark.costly
 @pytest.mark.parametrize("step", cases(range(1, 9), fast=4))
-def test_a_repair_resumes_after_a_crash_at_any_step(step: int) -> None:
-    @in_world(3, compact_bytes=100)
-    async def scenario(world: RaftWorld) -> None:
-        await fill(world)
-        await world.crash([2])
-        flip(world.disks[2])
-        values = world.values(1)
-        world.disks[2].faults.fail_at = step
-        try:
-            await world.start([2])
-        except OSError:
-            world.disks[2].crash()
-            await world.start([2])
-        async with asyncio.timeout(60):
-            while world.core(2).state_lost or world.core(2).delivered_index < world.core(1).commit_index:
-                if world.replicas[2].node.stopped:
-                    await world.restart(2)
-                await asyncio.sleep(0.05)
-        if world.replicas[2].node.stopped:
-            await world.restart(2)
-        await world.converge()
-        assert world.values(2)[: len(values)] == values
-        await world.until(
-            lambda: (
-                history_of(world, 2).unrepaired is None and QUARANTINED_STATE_FILE not in world.disks[2].files
-            )
-        )
-
-    scenario()
+@in_world(3, compact_bytes=100)
+async def test_a_repair_resumes_after_a_crash_at_any_step(world: RaftWorld, *, step: int) -> None:
+    await fill(world)
+    await world.crash([2])
+    flip(world.disks[2])
+    values = world.values(1)
+    world.disks[2].faults.fail_at = step
+    try:
+        await world.start([2])
+    except OSError:
+        world.disks[2].crash()
+        await world.start([2])
+    async with asyncio.timeout(60):
+        while world.core(2).state_lost or world.core(2).delivered_index < world.core(1).commit_index:
+            if world.replicas[2].node.stopped:
+                await world.restart(2)
+            await asyncio.sleep(0.05)
+    if world.replicas[2].node.stopped:
+        await world.restart(2)
+    await world.converge()
+    assert world.values(2)[: len(values)] == values
+    await world.until(
+        lambda: history_of(world, 2).unrepaired is None and QUARANTINED_STATE_FILE not in world.disks[2].files
+    )
 
 
 @in_world(3, compact_bytes=100)
@@ -321,23 +317,21 @@ async def test_the_oldest_corrupt_file_is_quarantined_until_the_repair_is_record
     assert all(damage.repaired_ms for damage in history_of(world, 2).history), "one snapshot repairs both"
 
 
-def test_repeated_corruption_makes_the_disk_suspect() -> None:
-    async def scenario() -> None:
-        directory = SimDisk(Random(1)).open()
-        for n in range(SUSPECT_DISK_EVENTS + 2):
-            damage = CorruptionHistory.load(directory)
-            await damage.record_found(CorruptState("f", "w"), 1_000_000 + n)
-            await damage.record_quarantined()
-            await damage.record_repaired(2_000_000, 2)
+@in_virtual_time
+async def test_repeated_corruption_makes_the_disk_suspect() -> None:
+    directory = SimDisk(Random(1)).open()
+    for n in range(SUSPECT_DISK_EVENTS + 2):
         damage = CorruptionHistory.load(directory)
-        assert damage.status(2_000_000).suspect_disk and damage.backoff_seconds(2_000_000) > 0
-        later = 2_000_000 + 2 * 60 * 60 * 1000
-        assert not damage.status(later).suspect_disk and damage.backoff_seconds(later) == 0
-        # Its clock was two hours ahead when it found them, and was set right since.
-        right = 1_000_000 - 2 * 60 * 60 * 1000
-        assert not damage.status(right).suspect_disk and damage.backoff_seconds(right) == 0
-
-    loop.run(scenario())
+        await damage.record_found(CorruptState("f", "w"), 1_000_000 + n)
+        await damage.record_quarantined()
+        await damage.record_repaired(2_000_000, 2)
+    damage = CorruptionHistory.load(directory)
+    assert damage.status(2_000_000).suspect_disk and damage.backoff_seconds(2_000_000) > 0
+    later = 2_000_000 + 2 * 60 * 60 * 1000
+    assert not damage.status(later).suspect_disk and damage.backoff_seconds(later) == 0
+    # Its clock was two hours ahead when it found them, and was set right since.
+    right = 1_000_000 - 2 * 60 * 60 * 1000
+    assert not damage.status(right).suspect_disk and damage.backoff_seconds(right) == 0
 
 
 # ---- A cluster

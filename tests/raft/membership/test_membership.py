@@ -29,7 +29,8 @@ from tests.helpers.cases import cases
 from tests.raft.protocol.bare import Core
 from tests.sim.environment.disk import SimDirectory, SimDisk
 from tests.sim.environment.network import NetworkFaults, SimNetwork, SimTransport
-from tests.sim.loop import Host, run
+from tests.sim.environment.virtual_time import in_virtual_time
+from tests.sim.loop import Host
 from tests.sim.raft import operators
 from tests.sim.raft.group import RaftWorld, in_world
 
@@ -432,30 +433,24 @@ async def opened(directory: SimDirectory, machine: OneState) -> tuple[Membership
         await replica.stop()
 
 
-def test_a_membership_in_a_dropped_log_is_ignored() -> None:
-    async def scenario() -> None:
-        directory = SimDisk(Random(1)).open()
-        machine = await installed_and_crashed(directory)
-        for _ in range(2):  # The next start finds the same state.
-            assert await opened(directory, machine) == (THREE, 3)
-
-    run(scenario())
+@in_virtual_time
+async def test_a_membership_in_a_dropped_log_is_ignored() -> None:
+    directory = SimDisk(Random(1)).open()
+    machine = await installed_and_crashed(directory)
+    for _ in range(2):  # The next start finds the same state.
+        assert await opened(directory, machine) == (THREE, 3)
 
 
-def test_a_replica_forced_to_be_the_only_voter_on_a_dropped_log_leads_at_every_start() -> None:
-    async def scenario() -> None:
-        directory = SimDisk(Random(1)).open()
-        machine = await installed_and_crashed(directory)
-        index, before = await force_single_voter(directory, Random(2), 1, 77, "", machine.applied, THREE)
-        assert (index, before) == (4, THREE), "the dropped log does not count"
-        wal, recovered = await open_wal(directory, Random(3))
-        wal.close()
-        assert recovered.entries[0].term > machine.applied.term + 1000, "the lost replicas may know later terms"
-        for _ in range(2):
-            membership, last = await opened(directory, machine)
-            assert membership.incarnations == {1: 77} and membership.abandoned == {2: 0, 3: 0}
-            assert membership.voters == {1} and last >= 4, (
-                "it led alone on its first start, but not on its second"
-            )
-
-    run(scenario())
+@in_virtual_time
+async def test_a_replica_forced_to_be_the_only_voter_on_a_dropped_log_leads_at_every_start() -> None:
+    directory = SimDisk(Random(1)).open()
+    machine = await installed_and_crashed(directory)
+    index, before = await force_single_voter(directory, Random(2), 1, 77, "", machine.applied, THREE)
+    assert (index, before) == (4, THREE), "the dropped log does not count"
+    wal, recovered = await open_wal(directory, Random(3))
+    wal.close()
+    assert recovered.entries[0].term > machine.applied.term + 1000, "the lost replicas may know later terms"
+    for _ in range(2):
+        membership, last = await opened(directory, machine)
+        assert membership.incarnations == {1: 77} and membership.abandoned == {2: 0, 3: 0}
+        assert membership.voters == {1} and last >= 4, "it led alone on its first start, but not on its second"

@@ -46,16 +46,15 @@ async def change(world: RaftWorld, newcomer: Newcomer, gid: int = 1, level: int 
 
 
 @pytest.mark.parametrize(("gid", "method"), [(1, "kv.status"), (0, "ctl.status")])
-def test_the_leader_registers_the_disk_that_the_new_replica_reports(gid: int, method: str) -> None:
-    @in_world(1)
-    async def scenario(world: RaftWorld) -> None:
-        await world.leader()
-        newcomer = Newcomer(status(gid))
-        assert await change(world, newcomer, gid, learners={2: "n2:1"}, disks={2: QUERY_INCARNATION}) == "OK"
-        assert world.core(1).membership.incarnations[2] == int(DISK, 16)
-        assert set(newcomer.methods) == {method}
-
-    scenario()
+@in_world(1)
+async def test_the_leader_registers_the_disk_that_the_new_replica_reports(
+    world: RaftWorld, *, gid: int, method: str
+) -> None:
+    await world.leader()
+    newcomer = Newcomer(status(gid))
+    assert await change(world, newcomer, gid, learners={2: "n2:1"}, disks={2: QUERY_INCARNATION}) == "OK"
+    assert world.core(1).membership.incarnations[2] == int(DISK, 16)
+    assert set(newcomer.methods) == {method}
 
 
 @pytest.mark.parametrize(
@@ -74,14 +73,13 @@ def test_the_leader_registers_the_disk_that_the_new_replica_reports(gid: int, me
     ],
     ids=lambda value: "reply" if isinstance(value, bytes) else None,
 )
-def test_a_replica_is_added_only_if_it_is_the_right_one_and_not_too_old(reply, disks, level, outcome) -> None:
-    @in_world(1)
-    async def scenario(world: RaftWorld) -> None:
-        await world.leader()
-        assert outcome in await change(world, Newcomer(reply), level=level, learners={2: "n2:1"}, disks=disks)
-        assert world.core(1).membership.is_member(2) == (outcome == "OK")
-
-    scenario()
+@in_world(1)
+async def test_a_replica_is_added_only_if_it_is_the_right_one_and_not_too_old(
+    world: RaftWorld, *, reply, disks, level, outcome
+) -> None:
+    await world.leader()
+    assert outcome in await change(world, Newcomer(reply), level=level, learners={2: "n2:1"}, disks=disks)
+    assert world.core(1).membership.is_member(2) == (outcome == "OK")
 
 
 @pytest.mark.parametrize(
@@ -101,15 +99,14 @@ def test_a_replica_is_added_only_if_it_is_the_right_one_and_not_too_old(reply, d
         ([status(), status(level=LEVEL - 1)], LEVEL, f"does not know level {LEVEL}"),
     ],
 )
-def test_a_learner_is_promoted_only_if_it_knows_the_level_when_it_has_caught_up(replies, level, outcome):
-    @in_world(1)
-    async def scenario(world: RaftWorld) -> None:
-        await world.add(2)
-        await reconfigure(world.replicas[await world.leader()], {1: "n1"}, {2: "n2"})
-        assert outcome in await change(world, Newcomer(*replies), level=level, voters={1: "n1", 2: "n2"})
-        assert (2 in world.core(1).membership.voters) == (outcome == "OK")
-
-    scenario()
+@in_world(1)
+async def test_a_learner_is_promoted_only_if_it_knows_the_level_when_it_has_caught_up(
+    world: RaftWorld, *, replies, level, outcome
+):
+    await world.add(2)
+    await reconfigure(world.replicas[await world.leader()], {1: "n1"}, {2: "n2"})
+    assert outcome in await change(world, Newcomer(*replies), level=level, voters={1: "n1", 2: "n2"})
+    assert (2 in world.core(1).membership.voters) == (outcome == "OK")
 
 
 @in_world(1)

@@ -196,36 +196,33 @@ async def test_a_replica_stops_on_an_internal_assertion(world: RaftWorld) -> Non
     "entry",
     ["tick", "propose", "read", "on_write_durable", "compact", "transfer_leadership", "report_unreachable"],
 )
-def test_a_fault_in_any_core_call_stops_the_replica(entry: str) -> None:
-    @in_world(1)
-    async def scenario(world: RaftWorld) -> None:
-        await world.propose("1")
-        replica = world.replicas[1]
+@in_world(1)
+async def test_a_fault_in_any_core_call_stops_the_replica(world: RaftWorld, *, entry: str) -> None:
+    await world.propose("1")
+    replica = world.replicas[1]
 
-        def broken(*arguments: object) -> None:
-            raise AssertionError("planted")
+    def broken(*arguments: object) -> None:
+        raise AssertionError("planted")
 
-        setattr(replica.core, entry, broken)
-        calls = {
-            "propose": lambda: replica.node.propose(b"x"),
-            "read": lambda: replica.node.read(1),
-            "compact": lambda: replica.node.compact(1),
-            "transfer_leadership": lambda: replica.node.transfer_leadership(2),
-            "on_write_durable": lambda: replica.node.propose(b"x"),
-        }
-        if entry in ("propose", "read", "compact", "transfer_leadership"):
-            with pytest.raises(Stopped):
-                calls[entry]()
-        elif entry == "on_write_durable":
+    setattr(replica.core, entry, broken)
+    calls = {
+        "propose": lambda: replica.node.propose(b"x"),
+        "read": lambda: replica.node.read(1),
+        "compact": lambda: replica.node.compact(1),
+        "transfer_leadership": lambda: replica.node.transfer_leadership(2),
+        "on_write_durable": lambda: replica.node.propose(b"x"),
+    }
+    if entry in ("propose", "read", "compact", "transfer_leadership"):
+        with pytest.raises(Stopped):
             calls[entry]()
-        elif entry == "report_unreachable":
-            replica.node.report_unreachable(2)
-        await world.until(lambda: replica.node.stopped)
-        assert str(replica.node.fault) == "planted"
-        world.replicas.clear()
-        await replica.stop()
-
-    scenario()
+    elif entry == "on_write_durable":
+        calls[entry]()
+    elif entry == "report_unreachable":
+        replica.node.report_unreachable(2)
+    await world.until(lambda: replica.node.stopped)
+    assert str(replica.node.fault) == "planted"
+    world.replicas.clear()
+    await replica.stop()
 
 
 @in_world(3)

@@ -27,15 +27,12 @@ async def stored_sessions(world: World) -> int:
 
 
 @pytest.mark.parametrize("period_ttls", [0.3, 0.6, 1, 3])
-def test_a_periodic_job_leaves_only_its_recent_sessions(period_ttls):
-    @quiet_world
-    async def scenario(world: World) -> None:
-        for _ in range(7):
-            await run_job(world, 2)
-            await asyncio.sleep(period_ttls * TTL_SECONDS)
-        assert await stored_sessions(world) <= 2 * int(1.4 / period_ttls)
-
-    scenario()
+@quiet_world
+async def test_a_periodic_job_leaves_only_its_recent_sessions(world: World, *, period_ttls):
+    for _ in range(7):
+        await run_job(world, 2)
+        await asyncio.sleep(period_ttls * TTL_SECONDS)
+    assert await stored_sessions(world) <= 2 * int(1.4 / period_ttls)
 
 
 def test_all_sessions_expire_after_a_change_of_leader_and_then_nothing_is_logged(monkeypatch):

@@ -56,13 +56,12 @@ async def longest_fast_call(world, keys, slow_clerks, fast_clerks, seconds, call
         fast=2,
     ),
 )
-def test_a_client_with_many_slow_callers_delays_others_by_less_than_a_second(keys, seconds, callers):
-    @in_small_world
-    async def scenario(world):
-        slow, *fast = (world.clerk() for _ in range(3))
-        assert await longest_fast_call(world, keys, [slow], fast, seconds, callers) < 1.0
-
-    scenario()
+@in_small_world
+async def test_a_client_with_many_slow_callers_delays_others_by_less_than_a_second(
+    world, *, keys, seconds, callers
+):
+    slow, *fast = (world.clerk() for _ in range(3))
+    assert await longest_fast_call(world, keys, [slow], fast, seconds, callers) < 1.0
 
 
 @pytest.mark.costly
@@ -165,12 +164,9 @@ ONE_PREFIX, TWO_PREFIXES = [b"0/"], [b"0/", b"\xf0/"]
         fast=2,
     ),
 )
-def test_a_wide_transaction_gets_its_turn(kind, prefixes, count):
-    @in_small_world
-    async def scenario(world):
-        await run_wide(world, Random(1), accounts_in(prefixes, count), kind)
-
-    scenario()
+@in_small_world
+async def test_a_wide_transaction_gets_its_turn(world, *, kind, prefixes, count):
+    await run_wide(world, Random(1), accounts_in(prefixes, count), kind)
 
 
 @pytest.mark.costly
@@ -195,33 +191,30 @@ async def test_a_guard_waits_for_a_prepared_transaction_inside_a_range_that_it_w
 
 
 @pytest.mark.parametrize("caller", cases(["grpc", "redis"], fast=0))
-def test_a_wide_transaction_of_a_gateway_or_proxy_gets_its_turn(caller):
-    @in_small_world
-    async def scenario(world):
-        keys = accounts_in(TWO_PREFIXES if caller == "grpc" else ONE_PREFIX, 300)
-        rng, clerk, is_over = Random(1), world.clerk(), False
+@in_small_world
+async def test_a_wide_transaction_of_a_gateway_or_proxy_gets_its_turn(world, *, caller):
+    keys = accounts_in(TWO_PREFIXES if caller == "grpc" else ONE_PREFIX, 300)
+    rng, clerk, is_over = Random(1), world.clerk(), False
 
-        async def disturb(other):
-            while not is_over:
-                await other.incr(rng.choice(keys))
+    async def disturb(other):
+        while not is_over:
+            await other.incr(rng.choice(keys))
 
-        others = asyncio.gather(*(disturb(world.clerk()) for _ in range(4)))
-        await asyncio.sleep(0.05)
-        began = world_time()
-        if caller == "grpc":
-            service = service_at(world, leader(world, 1), "gateway:1")
-            writes = [pb.TxnRequest.Write(key=key, add=1000) for key in keys]
-            assert (await service.Txn(pb.TxnRequest(write=writes, read=keys), Context(10.0))).done
-        else:
-            names = [key.removeprefix(b"0/") for key in keys]  # The proxy adds the database's prefix.
-            commands = [("MULTI",), ("MGET", *names), *(("INCRBY", key, "1000") for key in names), ("EXEC",)]
-            assert len((await SimulatedProxy(world).connect().pipeline(commands))[-1]) == 1 + len(keys)
-        assert world_time() - began < TURN_SECONDS
-        is_over = True
-        await others
-        assert {int(value) // 1000 for value in (await clerk.multi_get(keys)).values()} == {1}
-
-    scenario()
+    others = asyncio.gather(*(disturb(world.clerk()) for _ in range(4)))
+    await asyncio.sleep(0.05)
+    began = world_time()
+    if caller == "grpc":
+        service = service_at(world, leader(world, 1), "gateway:1")
+        writes = [pb.TxnRequest.Write(key=key, add=1000) for key in keys]
+        assert (await service.Txn(pb.TxnRequest(write=writes, read=keys), Context(10.0))).done
+    else:
+        names = [key.removeprefix(b"0/") for key in keys]  # The proxy adds the database's prefix.
+        commands = [("MULTI",), ("MGET", *names), *(("INCRBY", key, "1000") for key in names), ("EXEC",)]
+        assert len((await SimulatedProxy(world).connect().pipeline(commands))[-1]) == 1 + len(keys)
+    assert world_time() - began < TURN_SECONDS
+    is_over = True
+    await others
+    assert {int(value) // 1000 for value in (await clerk.multi_get(keys)).values()} == {1}
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -16,9 +16,10 @@ from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import Context, identity, leader, service_at
 from tests.helpers.cases import cases
 from tests.server.contention.contention import WORKERS, crowd, in_small_world, request
-from tests.sim import contention, loop
+from tests.sim import contention
 from tests.sim.cluster.hosts import group_handler
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, started_world
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 
@@ -44,18 +45,16 @@ def test_turns_are_fair_and_serializable_with_each_fault(seed):
         fast=2,
     ),
 )
-def test_a_crowd_commits_almost_as_fast_as_one_worker(keys, kind, clerks):
-    async def scenario():
-        world = await started_world(1, replicas=1)
-        alone = await Contention(world, Random(1), [key + b"1" for key in keys], [kind]).run(1, 15)
-        run = Contention(world, Random(1), [key + b"2" for key in keys], [kind])
-        await run.run(WORKERS, 5 * WORKERS, clerk_count=clerks)
-        assert run.rate >= 0.7 * alone.rate
-        assert run.runs <= 2.5 * len(run.commit_times)
-        assert run.max_overtakes <= MAX_OVERTAKES * WORKERS
-        await world.close()
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_a_crowd_commits_almost_as_fast_as_one_worker(keys, kind, clerks):
+    world = await started_world(1, replicas=1)
+    alone = await Contention(world, Random(1), [key + b"1" for key in keys], [kind]).run(1, 15)
+    run = Contention(world, Random(1), [key + b"2" for key in keys], [kind])
+    await run.run(WORKERS, 5 * WORKERS, clerk_count=clerks)
+    assert run.rate >= 0.7 * alone.rate
+    assert run.runs <= 2.5 * len(run.commit_times)
+    assert run.max_overtakes <= MAX_OVERTAKES * WORKERS
+    await world.close()
 
 
 @pytest.mark.costly
@@ -170,38 +169,33 @@ async def test_redis_transactions_take_turns_across_proxies(world):
     ("keys", "has_reads"),
     cases([(ONE_GROUP[::3], True), (TWO_GROUPS[::3], True), (TWO_GROUPS[::3], False)], fast=1),
 )
-def test_grpc_transactions_take_turns_across_gateways(keys, has_reads, has_identity):
-    @in_small_world
-    async def scenario(world):
-        gid = (await world.config()).lookup(keys[0]).gid
-        services = [service_at(world, leader(world, gid), f"gateway-{number}:1") for number in range(3)]
-        writes, seqs = [pb.TxnRequest.Write(key=key, add=1) for key in keys], [0] * WORKERS
+@in_small_world
+async def test_grpc_transactions_take_turns_across_gateways(world, *, keys, has_reads, has_identity):
+    gid = (await world.config()).lookup(keys[0]).gid
+    services = [service_at(world, leader(world, gid), f"gateway-{number}:1") for number in range(3)]
+    writes, seqs = [pb.TxnRequest.Write(key=key, add=1) for key in keys], [0] * WORKERS
 
-        async def call(worker):
-            seqs[worker] += 1
-            request = pb.TxnRequest(write=writes, read=keys if has_reads else [])
-            if has_identity:
-                request.identity.CopyFrom(identity(seqs[worker], seqs[worker], b"%016d" % worker))
-            assert (await services[worker % 3].Txn(request, Context(10.0))).done
+    async def call(worker):
+        seqs[worker] += 1
+        request = pb.TxnRequest(write=writes, read=keys if has_reads else [])
+        if has_identity:
+            request.identity.CopyFrom(identity(seqs[worker], seqs[worker], b"%016d" % worker))
+        assert (await services[worker % 3].Txn(request, Context(10.0))).done
 
-        _, overtakes = await crowd(call)
-        assert await world.clerk().multi_get(keys) == dict.fromkeys(keys, b"%d" % sum(seqs))
-        assert overtakes <= MAX_OVERTAKES * WORKERS
-
-    scenario()
+    _, overtakes = await crowd(call)
+    assert await world.clerk().multi_get(keys) == dict.fromkeys(keys, b"%d" % sum(seqs))
+    assert overtakes <= MAX_OVERTAKES * WORKERS
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("keys", cases([[*TWO_GROUPS], [*ONE_GROUP]], fast=1))
-def test_neither_transactions_nor_plain_calls_starve_each_other(keys):
-    async def scenario():
-        world = await started_world(2, replicas=1)
-        run = await Contention(world, Random(2), keys, ["get"]).run(6, 30, plain_pauses=(0.0,) * 4)
-        assert run.max_overtakes <= MAX_OVERTAKES * 6 and run.runs <= 4 * len(run.commit_times)
-        assert run.longest_plain_call < 0.2 and run.plain_calls > len(run.commit_times)
-        await world.close()
-
-    loop.run(scenario())
+@in_virtual_time
+async def test_neither_transactions_nor_plain_calls_starve_each_other(keys):
+    world = await started_world(2, replicas=1)
+    run = await Contention(world, Random(2), keys, ["get"]).run(6, 30, plain_pauses=(0.0,) * 4)
+    assert run.max_overtakes <= MAX_OVERTAKES * 6 and run.runs <= 4 * len(run.commit_times)
+    assert run.longest_plain_call < 0.2 and run.plain_calls > len(run.commit_times)
+    await world.close()
 
 
 @in_small_world
@@ -292,15 +286,12 @@ def test_a_waiter_that_freezes_with_locks_delays_the_others_only_briefly(pause):
 
 @pytest.mark.costly
 @group_handler(turns.METHOD, None)
-def test_servers_without_reservations_are_not_asked_again():
-    @in_small_world
-    async def scenario(world):
-        calls, note = [], world.network.on_arrival
-        world.network.on_arrival = lambda method, *rest: calls.append(method) or note(method, *rest)
-        await Contention(world, Random(1), TWO_GROUPS).run(4, 40, clerk_count=2)
-        assert 0 < calls.count(turns.METHOD) <= 8
-
-    scenario()
+@in_small_world
+async def test_servers_without_reservations_are_not_asked_again(world):
+    calls, note = [], world.network.on_arrival
+    world.network.on_arrival = lambda method, *rest: calls.append(method) or note(method, *rest)
+    await Contention(world, Random(1), TWO_GROUPS).run(4, 40, clerk_count=2)
+    assert 0 < calls.count(turns.METHOD) <= 8
 
 
 # ---- The protocol

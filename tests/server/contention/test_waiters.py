@@ -12,7 +12,7 @@ from shardkv.wire.kv.frames import GET, PREPARE, PUT, READ, SETTLE, WRITE, Limit
 from shardkv.wire.kv.transactions import Body, ParticipantList, ParticipantStatus, Prepare, pack, pack_prepare
 from tests.gateway.grpc_world import Context, leader, service_at
 from tests.helpers.cases import cases
-from tests.sim.loop import run
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.workloads.starvation import BLOCKED_CALLS, HIGH, LOW, MAX_COMMITS, TransactionLoop
 from tests.sim.world import World, in_world
 
@@ -99,29 +99,26 @@ async def test_a_blocked_read_does_not_delay_its_frame(world: World) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("delay", cases([0.0, 0.075], fast=1))
-def test_busy_readers_do_not_starve_the_transactions(delay: float) -> None:
-    @in_world()
-    async def scenario(world: World) -> None:
-        looping, readers = await warm_clerk(world), [await warm_clerk(world) for _ in range(4)]
-        far = {world.host_of(reader).name for reader in readers}
-        world.network.distance = lambda source, target: delay if {source, target} & far else 0.0
-        reads = dict.fromkeys(range(8), 0)
+@in_world()
+async def test_busy_readers_do_not_starve_the_transactions(world: World, *, delay: float) -> None:
+    looping, readers = await warm_clerk(world), [await warm_clerk(world) for _ in range(4)]
+    far = {world.host_of(reader).name for reader in readers}
+    world.network.distance = lambda source, target: delay if {source, target} & far else 0.0
+    reads = dict.fromkeys(range(8), 0)
 
-        async def read(number: int) -> None:
-            while True:
-                await readers[number // 2].get((LOW, HIGH)[number % 2])
-                reads[number] += 1
+    async def read(number: int) -> None:
+        while True:
+            await readers[number // 2].get((LOW, HIGH)[number % 2])
+            reads[number] += 1
 
-        async with TransactionLoop(looping) as loop:
-            tasks = [asyncio.ensure_future(read(number)) for number in reads]
-            while min(reads.values()) < 5:
-                await loop.wait_for_commits(5, seconds=3.0)
-                assert not any(task.done() for task in tasks)
-            for task in tasks:
-                task.cancel()
-        await loop.check_counters(looping)
-
-    scenario()
+    async with TransactionLoop(looping) as loop:
+        tasks = [asyncio.ensure_future(read(number)) for number in reads]
+        while min(reads.values()) < 5:
+            await loop.wait_for_commits(5, seconds=3.0)
+            assert not any(task.done() for task in tasks)
+        for task in tasks:
+            task.cancel()
+    await loop.check_counters(looping)
 
 
 @pytest.mark.costly
@@ -162,69 +159,61 @@ def is_aborted(replica: reservations.Waiters, body: Body, acked: int = 9) -> boo
 WRITES_K, READS_K = Body(writes=((PUT, b"k", b""),)), Body(expected=((b"k", None),))
 
 
-def test_the_second_rejection_reserves_a_key_until_that_client_is_served() -> None:
-    async def main() -> None:
-        replica, get = reservations.Waiters(lambda report: None), frame_of(READ, GET, b"k")
-        replica.observe(*get, reply_of(Status.LOCKED))
-        assert not is_aborted(replica, WRITES_K)
-        replica.observe(*get, reply_of(Status.LOCKED))
-        assert is_aborted(replica, WRITES_K)
-        assert not is_aborted(replica, READS_K)
-        assert not is_aborted(replica, Body(writes=((PUT, b"k2", b""),)))
-        assert not is_aborted(replica, WRITES_K, acked=1), "an abort is final for a gRPC caller's transaction"
-        replica.observe(*frame_of(READ, GET, b"k", session=b"o"), reply_of(Status.OK))
-        assert is_aborted(replica, WRITES_K)
-        replica.observe(*get, reply_of(Status.OK))
-        assert not is_aborted(replica, WRITES_K) and not replica
-
-    run(main())
+@in_virtual_time
+async def test_the_second_rejection_reserves_a_key_until_that_client_is_served() -> None:
+    replica, get = reservations.Waiters(lambda report: None), frame_of(READ, GET, b"k")
+    replica.observe(*get, reply_of(Status.LOCKED))
+    assert not is_aborted(replica, WRITES_K)
+    replica.observe(*get, reply_of(Status.LOCKED))
+    assert is_aborted(replica, WRITES_K)
+    assert not is_aborted(replica, READS_K)
+    assert not is_aborted(replica, Body(writes=((PUT, b"k2", b""),)))
+    assert not is_aborted(replica, WRITES_K, acked=1), "an abort is final for a gRPC caller's transaction"
+    replica.observe(*frame_of(READ, GET, b"k", session=b"o"), reply_of(Status.OK))
+    assert is_aborted(replica, WRITES_K)
+    replica.observe(*get, reply_of(Status.OK))
+    assert not is_aborted(replica, WRITES_K) and not replica
 
 
-def test_the_reservation_of_a_client_that_gave_up_expires() -> None:
-    async def main() -> None:
-        replica, put = reservations.Waiters(lambda report: None), frame_of(WRITE, PUT, b"k")
-        for _ in range(2):
-            replica.observe(*put, reply_of(Status.LOCKED))
-        assert is_aborted(replica, READS_K)
-        await asyncio.sleep(2 * reservations.MIN_RESERVATION_SECONDS)
-        assert not is_aborted(replica, WRITES_K)
-        await asyncio.sleep(reservations.MAX_RETRY_SECONDS)
-        assert not is_aborted(replica, WRITES_K) and not replica
-
-    run(main())
+@in_virtual_time
+async def test_the_reservation_of_a_client_that_gave_up_expires() -> None:
+    replica, put = reservations.Waiters(lambda report: None), frame_of(WRITE, PUT, b"k")
+    for _ in range(2):
+        replica.observe(*put, reply_of(Status.LOCKED))
+    assert is_aborted(replica, READS_K)
+    await asyncio.sleep(2 * reservations.MIN_RESERVATION_SECONDS)
+    assert not is_aborted(replica, WRITES_K)
+    await asyncio.sleep(reservations.MAX_RETRY_SECONDS)
+    assert not is_aborted(replica, WRITES_K) and not replica
 
 
 @pytest.mark.costly
-def test_waiters_are_bounded_and_malformed_reports_are_rejected() -> None:
-    async def main() -> None:
-        reports = list[bytes]()
-        follower, leader = reservations.Waiters(reports.append), reservations.Waiters(lambda report: None)
-        for number in [0, *range(reservations.MAX_WAITERS + 10)]:
-            follower.observe(*frame_of(READ, GET, b"%d" % number), reply_of(Status.LOCKED))
-        assert len(follower) == reservations.MAX_WAITERS
-        (report,) = reports
-        for length in range(len(report)):
-            with pytest.raises(frames.MalformedFrame):
-                leader.on_report(report[:length], Limits())
-        assert not leader
-
-    run(main())
+@in_virtual_time
+async def test_waiters_are_bounded_and_malformed_reports_are_rejected() -> None:
+    reports = list[bytes]()
+    follower, leader = reservations.Waiters(reports.append), reservations.Waiters(lambda report: None)
+    for number in [0, *range(reservations.MAX_WAITERS + 10)]:
+        follower.observe(*frame_of(READ, GET, b"%d" % number), reply_of(Status.LOCKED))
+    assert len(follower) == reservations.MAX_WAITERS
+    (report,) = reports
+    for length in range(len(report)):
+        with pytest.raises(frames.MalformedFrame):
+            leader.on_report(report[:length], Limits())
+    assert not leader
 
 
-def test_a_served_read_frees_its_reservation_at_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+@in_virtual_time
+async def test_a_served_read_frees_its_reservation_at_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reservations, "MAX_RESERVED_BYTES", 1)  # Only one reservation fits.
 
-    async def main() -> None:
-        leader, get = reservations.Waiters(lambda report: None), frame_of(READ, GET, b"k")
-        follower = reservations.Waiters(lambda report: leader.on_report(report, Limits()))
-        for _ in range(3):
-            follower.observe(*get, reply_of(Status.LOCKED))
-            follower.observe(*get, reply_of(Status.LOCKED))
-            assert is_aborted(leader, WRITES_K)
-            follower.observe(*get, reply_of(Status.OK))
-            assert not is_aborted(leader, WRITES_K)
-
-    run(main())
+    leader, get = reservations.Waiters(lambda report: None), frame_of(READ, GET, b"k")
+    follower = reservations.Waiters(lambda report: leader.on_report(report, Limits()))
+    for _ in range(3):
+        follower.observe(*get, reply_of(Status.LOCKED))
+        follower.observe(*get, reply_of(Status.LOCKED))
+        assert is_aborted(leader, WRITES_K)
+        follower.observe(*get, reply_of(Status.OK))
+        assert not is_aborted(leader, WRITES_K)
 
 
 @pytest.mark.parametrize(

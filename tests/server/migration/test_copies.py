@@ -39,34 +39,30 @@ async def keep_writing(clerk: AsyncShardClerk, waits: list[float]) -> None:
 
 
 @pytest.mark.parametrize(("is_busy", "max_seconds"), cases([(False, 2.7), (True, 4.5)], fast=1))
-def test_a_copy_does_not_wait_for_each_chunk(is_busy: bool, max_seconds: float) -> None:
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2, seed=1)
+async def test_a_copy_does_not_wait_for_each_chunk(world: World, *, is_busy: bool, max_seconds: float) -> None:
     """Chunks are pipelined. If each waited for the log, the copy would slow down as the groups get busier."""
-
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2, seed=1)
-    async def scenario(world: World) -> None:
-        clerk, shard = world.clerk(), (await world.config()).lookup(b"!")
-        for start in range(0, KEYS, 5000):
-            async with clerk.batch() as batch:
-                for n in range(start, start + 5000):
-                    batch.put(b"!%05d" % n, b"old")
-        for process in world.processes.values():
-            process.disk.faults.sync_seconds = (SYNC_SECONDS, SYNC_SECONDS)
-        waits: list[float] = []
-        writers = [asyncio.ensure_future(keep_writing(clerk, waits)) for _ in range(4 * is_busy)]
-        began = world_time()
-        await world.move(shard.id, 3 - shard.gid)
-        target = world.of(3 - shard.gid)[0].group.machine.ownership
-        while shard.id not in target.descriptors or not target.descriptors[shard.id].serves:
-            await asyncio.sleep(0.005)
-        took = world_time() - began
-        for writer in writers:
-            writer.cancel()
-        assert took < max_seconds, f"{took:.1f} s"
-        assert max(waits, default=0.0) < 2.0
-        assert bool(waits) == is_busy
-        assert await clerk.count() >= KEYS
-
-    scenario()
+    clerk, shard = world.clerk(), (await world.config()).lookup(b"!")
+    for start in range(0, KEYS, 5000):
+        async with clerk.batch() as batch:
+            for n in range(start, start + 5000):
+                batch.put(b"!%05d" % n, b"old")
+    for process in world.processes.values():
+        process.disk.faults.sync_seconds = (SYNC_SECONDS, SYNC_SECONDS)
+    waits: list[float] = []
+    writers = [asyncio.ensure_future(keep_writing(clerk, waits)) for _ in range(4 * is_busy)]
+    began = world_time()
+    await world.move(shard.id, 3 - shard.gid)
+    target = world.of(3 - shard.gid)[0].group.machine.ownership
+    while shard.id not in target.descriptors or not target.descriptors[shard.id].serves:
+        await asyncio.sleep(0.005)
+    took = world_time() - began
+    for writer in writers:
+        writer.cancel()
+    assert took < max_seconds, f"{took:.1f} s"
+    assert max(waits, default=0.0) < 2.0
+    assert bool(waits) == is_busy
+    assert await clerk.count() >= KEYS
 
 
 @pytest.mark.parametrize("limit", [0, 10**12], ids=["no limit", "a limit that is never reached"])
@@ -81,23 +77,20 @@ def test_a_copy_does_not_wait_for_each_chunk(is_busy: bool, max_seconds: float) 
         (10**5, 9, 1 / 6),
     ],
 )
-def test_chunks_start_less_often_with_more_load_and_slower_commits_down_to_a_minimum_rate(
-    puts_per_second: int, latency: float, expected: float, limit: int
+@in_world(groups=(), controllers=1)
+async def test_chunks_start_less_often_with_more_load_and_slower_commits_down_to_a_minimum_rate(
+    world: World, *, puts_per_second: int, latency: float, expected: float, limit: int
 ) -> None:
-    @in_world(groups=(), controllers=1)
-    async def scenario(world: World) -> None:
-        options = MigrationOptions()
-        pacer = Pacer(options, lambda: limit)
-        # The count drops in between, as it does when a shard leaves the group.
-        for work in (10**6, 10**6 + 3 * puts_per_second, 0):
-            pacer.observe(1, work)
-            await asyncio.sleep(1)
-        began = world_time()
-        for _ in range(11):
-            await pacer.admit(options.chunk_bytes, 1, latency, pacer.client_load(1))
-        assert world_time() - began == pytest.approx(10 * expected, rel=0.05, abs=0.01)
-
-    scenario()
+    options = MigrationOptions()
+    pacer = Pacer(options, lambda: limit)
+    # The count drops in between, as it does when a shard leaves the group.
+    for work in (10**6, 10**6 + 3 * puts_per_second, 0):
+        pacer.observe(1, work)
+        await asyncio.sleep(1)
+    began = world_time()
+    for _ in range(11):
+        await pacer.admit(options.chunk_bytes, 1, latency, pacer.client_load(1))
+    assert world_time() - began == pytest.approx(10 * expected, rel=0.05, abs=0.01)
 
 
 @pytest.mark.costly
@@ -179,23 +172,20 @@ async def set_move_rate(world: World, bytes_per_second: int) -> None:
 
 
 @pytest.mark.costly
-def test_a_light_load_leaves_a_leave_and_a_join_several_times_the_minimum_rate() -> None:
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=4)
-    async def scenario(world: World) -> None:
-        await fill(world, 1, 8)
-        await fill(world, 2, 8)
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=4)
+async def test_a_light_load_leaves_a_leave_and_a_join_several_times_the_minimum_rate(world: World) -> None:
+    await fill(world, 1, 8)
+    await fill(world, 2, 8)
 
-        async def write() -> None:
-            clerk = world.clerk()
-            while True:
-                await asyncio.gather(clerk.put(b"!", b""), asyncio.sleep(0.01))
+    async def write() -> None:
+        clerk = world.clerk()
+        while True:
+            await asyncio.gather(clerk.put(b"!", b""), asyncio.sleep(0.01))
 
-        writer = asyncio.ensure_future(write())
-        took = [await seconds_of(world, world.leave(1)), await seconds_of(world, world.join(1))]
-        writer.cancel()
-        assert max(took) < 8e6 / MigrationOptions().min_bytes_per_second / 3, took
-
-    scenario()
+    writer = asyncio.ensure_future(write())
+    took = [await seconds_of(world, world.leave(1)), await seconds_of(world, world.join(1))]
+    writer.cancel()
+    assert max(took) < 8e6 / MigrationOptions().min_bytes_per_second / 3, took
 
 
 @pytest.mark.parametrize("shards", cases([2, 40], fast=1))
@@ -241,29 +231,25 @@ async def test_a_ttl_keeps_running_while_its_chunk_waits_for_its_turn(world: Wor
     assert took > 3 and await clerk.ttl(last_key) == pytest.approx(60 - took, abs=0.5)
 
 
-def test_shards_of_a_dead_group_delay_no_copies_from_other_groups() -> None:
+@in_world(groups=(1, 2, 3), controllers=1, shards=6, migration=MigrationOptions(max_copies_per_source=1))
+async def test_shards_of_a_dead_group_delay_no_copies_from_other_groups(world: World) -> None:
     """Each request to the dead group lasts until its timeout, and the arriving shards are copied in turn."""
-
-    @in_world(groups=(1, 2, 3), controllers=1, shards=6, migration=MigrationOptions(max_copies_per_source=1))
-    async def scenario(world: World) -> None:
-        shards = (await world.config()).by_id.values()
-        dead, alive = (
-            [each.id for each in shards if each.gid == 1],
-            next(each.id for each in shards if each.gid == 2),
-        )
-        sides = [(one.address, other.address) for one in world.of(1) for other in world.of(3)]
-        world.network.blocked_links = {*sides, *((other, one) for one, other in sides)}
-        for shard in dead:
-            await world.move(shard, 3)
-        await asyncio.sleep(5)
-        began = world_time()
-        await world.move(alive, 3)
-        target = (await world.leader(3)).group.machine.ownership
-        while not (alive in target.descriptors and target.descriptors[alive].serves):
-            await asyncio.sleep(0.01)
-        assert world_time() - began < 1.0
-        assert not any(target.descriptors[shard].serves for shard in dead)
-        world.network.blocked_links = set()
-        await world.settle()
-
-    scenario()
+    shards = (await world.config()).by_id.values()
+    dead, alive = (
+        [each.id for each in shards if each.gid == 1],
+        next(each.id for each in shards if each.gid == 2),
+    )
+    sides = [(one.address, other.address) for one in world.of(1) for other in world.of(3)]
+    world.network.blocked_links = {*sides, *((other, one) for one, other in sides)}
+    for shard in dead:
+        await world.move(shard, 3)
+    await asyncio.sleep(5)
+    began = world_time()
+    await world.move(alive, 3)
+    target = (await world.leader(3)).group.machine.ownership
+    while not (alive in target.descriptors and target.descriptors[alive].serves):
+        await asyncio.sleep(0.01)
+    assert world_time() - began < 1.0
+    assert not any(target.descriptors[shard].serves for shard in dead)
+    world.network.blocked_links = set()
+    await world.settle()

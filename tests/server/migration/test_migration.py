@@ -234,31 +234,28 @@ async def test_a_target_that_cannot_reach_the_source_lets_it_serve_again(world: 
 
 
 @pytest.mark.parametrize("space", cases([Space.ENOUGH, Space.LOW], fast=1))
-def test_a_move_back_cancels_an_unfinished_migration(space: Space) -> None:
-    @in_world()
-    async def scenario(world: World) -> None:
-        shard, keys, values = await freeze(world)
-        for process in world.of(2):
-            world.set_space(process, space)
-        await world.move(shard, 1)
-        await asyncio.sleep(1.0)
-        epoch = (await world.config()).by_id[shard].epoch
-        world.network.heal()
-        await world.settle(10.0)
-        descriptor = rows(await world.leader(1))[shard]
-        assert descriptor.state is State.SERVING and descriptor.epoch == epoch
-        await eventually(lambda: state_at(world, 2, shard) == {State.ABSENT})
-        await all_there(world, values)
-        await is_served(world, keys[0])
-        world.check_leftovers()
-        for process in world.of(2):
-            world.set_space(process, Space.ENOUGH)
-        await world.move(shard, 2)  # The next migration works normally.
-        await world.settle()
-        await all_there(world, values | {keys[0]: b"served"})
-        assert rows(await world.leader(2))[shard].given_up == ()
-
-    scenario()
+@in_world()
+async def test_a_move_back_cancels_an_unfinished_migration(world: World, *, space: Space) -> None:
+    shard, keys, values = await freeze(world)
+    for process in world.of(2):
+        world.set_space(process, space)
+    await world.move(shard, 1)
+    await asyncio.sleep(1.0)
+    epoch = (await world.config()).by_id[shard].epoch
+    world.network.heal()
+    await world.settle(10.0)
+    descriptor = rows(await world.leader(1))[shard]
+    assert descriptor.state is State.SERVING and descriptor.epoch == epoch
+    await eventually(lambda: state_at(world, 2, shard) == {State.ABSENT})
+    await all_there(world, values)
+    await is_served(world, keys[0])
+    world.check_leftovers()
+    for process in world.of(2):
+        world.set_space(process, Space.ENOUGH)
+    await world.move(shard, 2)  # The next migration works normally.
+    await world.settle()
+    await all_there(world, values | {keys[0]: b"served"})
+    assert rows(await world.leader(2))[shard].given_up == ()
 
 
 @in_world()

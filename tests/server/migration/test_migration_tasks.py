@@ -13,26 +13,25 @@ from shardkv.server.migration.pipeline import ChunkPipeline
 from shardkv.state import commands, deduplication, layout
 from shardkv.state.ownership import DATA, JOURNAL, Cursor
 from tests.helpers.cases import cases
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 
 
-def test_a_prefetched_reply_is_used_once_and_only_for_its_own_request() -> None:
+@on_a_real_loop
+async def test_a_prefetched_reply_is_used_once_and_only_for_its_own_request() -> None:
     """Otherwise a chunk of an abandoned attempt would count as one of the next attempt."""
 
-    async def scenario() -> None:
-        async def answer() -> bytes:
-            return b"chunk"
+    async def answer() -> bytes:
+        return b"chunk"
 
-        copy, request = ChunkPipeline(), pb.PullRequest(shard=1, epoch=2, attempt=1)
-        copy.prefetch(request, answer())
-        assert await copy.prefetched_reply(request) == b"chunk"
-        assert await copy.prefetched_reply(request) is None
-        copy.prefetch(request, answer())
-        assert await copy.prefetched_reply(pb.PullRequest(shard=1, epoch=2, attempt=2)) is None
-        assert await copy.prefetched_reply(request) is None
-
-    asyncio.run(scenario())
+    copy, request = ChunkPipeline(), pb.PullRequest(shard=1, epoch=2, attempt=1)
+    copy.prefetch(request, answer())
+    assert await copy.prefetched_reply(request) == b"chunk"
+    assert await copy.prefetched_reply(request) is None
+    copy.prefetch(request, answer())
+    assert await copy.prefetched_reply(pb.PullRequest(shard=1, epoch=2, attempt=2)) is None
+    assert await copy.prefetched_reply(request) is None
 
 
 @in_virtual_time
@@ -86,26 +85,24 @@ async def test_the_proposals_of_a_stopped_copy_end_without_noise() -> None:
     assert not reported
 
 
-def test_a_copy_resumes_from_the_groups_cursor_after_a_chunk_without_effect() -> None:
+@on_a_real_loop
+async def test_a_copy_resumes_from_the_groups_cursor_after_a_chunk_without_effect() -> None:
     """An earlier leader's chunk may have been applied first. The chunks after the ineffective one have no
     effect either.
     """
 
-    async def scenario() -> None:
-        async def logged(effect: bytes) -> bytes:
-            return effect
+    async def logged(effect: bytes) -> bytes:
+        return effect
 
-        copy, installed, ends = ChunkPipeline(), Cursor(DATA), [Cursor(DATA, b"d%d" % n) for n in range(3)]
-        for end in ends:
-            copy.propose(end, logged(b"1"))
-        await copy.wait_installed(max_in_flight=1)
-        assert copy.cursor(installed) == ends[-1]
-        for end in ends:
-            copy.propose(end, logged(b""))
-        await copy.wait_installed(max_in_flight=2)
-        assert copy.cursor(installed) == installed
-
-    asyncio.run(scenario())
+    copy, installed, ends = ChunkPipeline(), Cursor(DATA), [Cursor(DATA, b"d%d" % n) for n in range(3)]
+    for end in ends:
+        copy.propose(end, logged(b"1"))
+    await copy.wait_installed(max_in_flight=1)
+    assert copy.cursor(installed) == ends[-1]
+    for end in ends:
+        copy.propose(end, logged(b""))
+    await copy.wait_installed(max_in_flight=2)
+    assert copy.cursor(installed) == installed
 
 
 @pytest.mark.costly
@@ -218,19 +215,16 @@ def test_a_briefly_delayed_task_is_not_reported_as_stuck_forever(monkeypatch: py
         fast=2,
     ),
 )
-def test_the_status_of_a_stuck_shard_says_why_the_source_sends_no_chunk(
-    reply: pb.PullReply, reason: str, phrase: str, monkeypatch: pytest.MonkeyPatch
+@in_world(groups=(1, 2), controllers=1, shards=2)
+async def test_the_status_of_a_stuck_shard_says_why_the_source_sends_no_chunk(
+    world: World, *, reply: pb.PullReply, reason: str, phrase: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    @in_world(groups=(1, 2), controllers=1, shards=2)
-    async def scenario(world: World) -> None:
-        await world.settle()
-        shard = (await world.config()).lookup(b"a")
-        target = 3 - shard.gid
-        monkeypatch.setattr(source, "pull", lambda *_: reply)
-        await world.move(shard.id, target)
-        await asyncio.sleep(DEFAULT_OPTIONS.stuck_seconds + 2)
-        status = (await world.leader(target)).group.status().as_json()["shards"][str(shard.id)]
-        assert status["reason"] == reason and phrase in status["why"], status
-        monkeypatch.undo()
-
-    scenario()
+    await world.settle()
+    shard = (await world.config()).lookup(b"a")
+    target = 3 - shard.gid
+    monkeypatch.setattr(source, "pull", lambda *_: reply)
+    await world.move(shard.id, target)
+    await asyncio.sleep(DEFAULT_OPTIONS.stuck_seconds + 2)
+    status = (await world.leader(target)).group.status().as_json()["shards"][str(shard.id)]
+    assert status["reason"] == reason and phrase in status["why"], status
+    monkeypatch.undo()

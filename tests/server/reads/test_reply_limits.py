@@ -34,6 +34,7 @@ from shardkv.wire.kv.frames import (
     pack_range,
 )
 from tests.client.one_group import OneGroup
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.environment.disk import SimDisk
 
 MEGABYTE = 1 << 20
@@ -60,149 +61,131 @@ async def read_section(group: OneGroup, frame: bytes) -> tuple[int, SectionReply
 
 
 @pytest.mark.parametrize("kind", [GET, SCAN_OP])
-def test_a_reply_stops_at_its_limit_and_marks_what_is_left(kind: int) -> None:
-    async def main() -> None:
-        group = OneGroup()
-        keys = fill(group, 64, MEGABYTE)
-        for count in (1, 3, 5, 64):
-            packed = frames.pack_scan(b"", 1) if kind == SCAN_OP else b""
-            size, section = await read_section(group, reads(group, kind, keys[:count], packed))
-            statuses = [Status(status) for status in section.statuses]
-            done = statuses.count(Status.OK)
-            assert statuses == [Status.OK] * done + [Status.NOT_ANSWERED] * (count - done)
-            assert 1 <= done <= 4 and (done >= 3 or done == count)
-            assert size <= REPLY_BYTES + SCAN_PAGE_BYTES + 4096
-
-    asyncio.run(main())
+@on_a_real_loop
+async def test_a_reply_stops_at_its_limit_and_marks_what_is_left(kind: int) -> None:
+    group = OneGroup()
+    keys = fill(group, 64, MEGABYTE)
+    for count in (1, 3, 5, 64):
+        packed = frames.pack_scan(b"", 1) if kind == SCAN_OP else b""
+        size, section = await read_section(group, reads(group, kind, keys[:count], packed))
+        statuses = [Status(status) for status in section.statuses]
+        done = statuses.count(Status.OK)
+        assert statuses == [Status.OK] * done + [Status.NOT_ANSWERED] * (count - done)
+        assert 1 <= done <= 4 and (done >= 3 or done == count)
+        assert size <= REPLY_BYTES + SCAN_PAGE_BYTES + 4096
 
 
-def test_the_first_operation_gets_a_result_whatever_its_size() -> None:
-    async def main() -> None:
-        group = OneGroup()
-        keys = fill(group, 3, 9 * MEGABYTE)
-        _, section = await read_section(group, reads(group, GET, keys))
-        assert list(section.statuses) == [Status.OK, Status.NOT_ANSWERED, Status.NOT_ANSWERED]
-        assert len(section.values[0]) == 9 * MEGABYTE
-
-    asyncio.run(main())
+@on_a_real_loop
+async def test_the_first_operation_gets_a_result_whatever_its_size() -> None:
+    group = OneGroup()
+    keys = fill(group, 3, 9 * MEGABYTE)
+    _, section = await read_section(group, reads(group, GET, keys))
+    assert list(section.statuses) == [Status.OK, Status.NOT_ANSWERED, Status.NOT_ANSWERED]
+    assert len(section.values[0]) == 9 * MEGABYTE
 
 
 @pytest.mark.parametrize("kind", [SCAN_OP, RANGE, RANGE_BACK])
-def test_a_first_page_above_the_limit_is_returned(kind: int) -> None:
+@on_a_real_loop
+async def test_a_first_page_above_the_limit_is_returned(kind: int) -> None:
     """Servers may accept values above the size limit of a reply. A page with such a value must still be
     readable.
     """
-
-    async def main() -> None:
-        group = OneGroup()
-        keys = fill(group, 2, REPLY_BYTES + 1)
-        look = frames.pack_scan(b"", 1) if kind == SCAN_OP else pack_range(b"", 1)
-        start = b"key-0001\0" if kind == RANGE_BACK else keys[0]
-        shard = group.config.lookup(keys[0]).id
-        packed = frames.pack_section(
-            shard, frames.NO_SESSION, 0, bytes([kind] * 2), [], [start] * 2, [look] * 2
-        )
-        _, section = await read_section(
-            group, frames.pack_frame(frames.READ, 0, 0, [packed], version=frames.VERSION)
-        )
-        assert list(section.statuses) == [Status.OK, Status.NOT_ANSWERED]
-        assert len(frames.unpack_page(section.values[0])[2]) == 1
-
-    asyncio.run(main())
+    group = OneGroup()
+    keys = fill(group, 2, REPLY_BYTES + 1)
+    look = frames.pack_scan(b"", 1) if kind == SCAN_OP else pack_range(b"", 1)
+    start = b"key-0001\0" if kind == RANGE_BACK else keys[0]
+    shard = group.config.lookup(keys[0]).id
+    packed = frames.pack_section(shard, frames.NO_SESSION, 0, bytes([kind] * 2), [], [start] * 2, [look] * 2)
+    _, section = await read_section(
+        group, frames.pack_frame(frames.READ, 0, 0, [packed], version=frames.VERSION)
+    )
+    assert list(section.statuses) == [Status.OK, Status.NOT_ANSWERED]
+    assert len(frames.unpack_page(section.values[0])[2]) == 1
 
 
-def test_no_lookup_reads_much_more_than_the_reply_limit() -> None:
+@on_a_real_loop
+async def test_no_lookup_reads_much_more_than_the_reply_limit() -> None:
     """The values are small at first, so that the lookups grow, and then large."""
+    group = OneGroup()
+    keys = fill(group, 400, 10)
+    large: dict[bytes, bytes | None] = {b"d" + key: bytes(MEGABYTE) for key in keys[200:]}
+    engine = group.machine.engine
+    engine.write([], large, group.machine.applied)
+    asked: list[int] = []
+    original = engine.multi_get
 
-    async def main() -> None:
-        group = OneGroup()
-        keys = fill(group, 400, 10)
-        large: dict[bytes, bytes | None] = {b"d" + key: bytes(MEGABYTE) for key in keys[200:]}
-        engine = group.machine.engine
-        engine.write([], large, group.machine.applied)
-        asked: list[int] = []
-        original = engine.multi_get
+    def multi_get(wanted: list[bytes]) -> list[bytes | None]:
+        found = original(wanted)
+        asked.append(sum(len(value or b"") for value in found))
+        return found
 
-        def multi_get(wanted: list[bytes]) -> list[bytes | None]:
-            found = original(wanted)
-            asked.append(sum(len(value or b"") for value in found))
-            return found
-
-        engine.multi_get = multi_get  # type: ignore[method-assign, assignment]
-        _, section = await read_section(group, reads(group, GET, keys))
-        assert section.statuses.count(Status.OK) >= 200
-        assert sum(asked) < 40 * MEGABYTE and max(asked) <= 32 * MEGABYTE
-
-    asyncio.run(main())
+    engine.multi_get = multi_get  # type: ignore[method-assign, assignment]
+    _, section = await read_section(group, reads(group, GET, keys))
+    assert section.statuses.count(Status.OK) >= 200
+    assert sum(asked) < 40 * MEGABYTE and max(asked) <= 32 * MEGABYTE
 
 
-def test_long_frames_yield_and_alternate(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        group = OneGroup()
-        keys = fill(group, 1000, 900)
-        slices = 0
-        max_between = 0
-        original = ReadOperations.execute
+@on_a_real_loop
+async def test_long_frames_yield_and_alternate(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = OneGroup()
+    keys = fill(group, 1000, 900)
+    slices = 0
+    max_between = 0
+    original = ReadOperations.execute
 
-        def counted(*arguments: object) -> None:
-            nonlocal slices
-            slices += 1
-            original(*arguments)  # type: ignore[arg-type]
+    def counted(*arguments: object) -> None:
+        nonlocal slices
+        slices += 1
+        original(*arguments)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(ReadOperations, "execute", counted)
-        frame = reads(group, GET, keys * 4)
-        tasks = [asyncio.ensure_future(group.reader.read(frame)) for _ in range(10)]
+    monkeypatch.setattr(ReadOperations, "execute", counted)
+    frame = reads(group, GET, keys * 4)
+    tasks = [asyncio.ensure_future(group.reader.read(frame)) for _ in range(10)]
+    await asyncio.sleep(0)
+    begun = slices
+    while not all(task.done() for task in tasks):
+        before = slices
         await asyncio.sleep(0)
-        begun = slices
-        while not all(task.done() for task in tasks):
-            before = slices
-            await asyncio.sleep(0)
-            max_between = max(max_between, slices - before)
-        assert begun == 10, "each has its first slice at once"
-        assert slices >= 30 and max_between <= 2, "callers then wait for one slice, not for all"
-
-    asyncio.run(main())
+        max_between = max(max_between, slices - before)
+    assert begun == 10, "each has its first slice at once"
+    assert slices >= 30 and max_between <= 2, "callers then wait for one slice, not for all"
 
 
-def test_a_shard_that_leaves_between_two_slices_is_not_read_any_more() -> None:
-    async def main() -> None:
-        group = OneGroup()
-        keys = fill(group, 4000, 100)
-        reader = asyncio.ensure_future(group.reader.read(reads(group, GET, keys)))
-        await asyncio.sleep(0)
-        descriptor = group.machine.ownership.descriptors[group.config.lookup(keys[0]).id]
-        descriptor.state = State.FROZEN
-        group.machine.engine.write([(b"d", b"e")], {}, group.machine.applied)
-        (section,) = frames.unpack_reply(await reader)[1]
-        read = section.statuses.count(Status.OK)
-        assert 0 < read < 4000
-        assert list(section.statuses[read:]) == [Status.WRONG_SHARD] * (4000 - read)
-        assert all(section.values[:read]) and not any(section.values[read:])
-
-    asyncio.run(main())
+@on_a_real_loop
+async def test_a_shard_that_leaves_between_two_slices_is_not_read_any_more() -> None:
+    group = OneGroup()
+    keys = fill(group, 4000, 100)
+    reader = asyncio.ensure_future(group.reader.read(reads(group, GET, keys)))
+    await asyncio.sleep(0)
+    descriptor = group.machine.ownership.descriptors[group.config.lookup(keys[0]).id]
+    descriptor.state = State.FROZEN
+    group.machine.engine.write([(b"d", b"e")], {}, group.machine.applied)
+    (section,) = frames.unpack_reply(await reader)[1]
+    read = section.statuses.count(Status.OK)
+    assert 0 < read < 4000
+    assert list(section.statuses[read:]) == [Status.WRONG_SHARD] * (4000 - read)
+    assert all(section.values[:read]) and not any(section.values[read:])
 
 
-def test_a_replica_that_stops_between_slices_reads_no_more_and_releases_the_lock() -> None:
-    async def main() -> None:
-        group = OneGroup()
-        keys = fill(group, 4000, 100)
+@on_a_real_loop
+async def test_a_replica_that_stops_between_slices_reads_no_more_and_releases_the_lock() -> None:
+    group = OneGroup()
+    keys = fill(group, 4000, 100)
 
-        looks = 0
+    looks = 0
 
-        @contextmanager
-        def looking() -> Iterator[None]:
-            nonlocal looks
-            looks += 1
-            if looks % 2 == 0:
-                raise Stopped("this replica has stopped")
-            yield
+    @contextmanager
+    def looking() -> Iterator[None]:
+        nonlocal looks
+        looks += 1
+        if looks % 2 == 0:
+            raise Stopped("this replica has stopped")
+        yield
 
-        reader = Reader(group.machine, looking)
-        for _ in range(2):
-            with pytest.raises(Stopped):
-                await asyncio.wait_for(reader.read(reads(group, GET, keys)), 5)
-
-    asyncio.run(main())
+    reader = Reader(group.machine, looking)
+    for _ in range(2):
+        with pytest.raises(Stopped):
+            await asyncio.wait_for(reader.read(reads(group, GET, keys)), 5)
 
 
 def test_a_frame_has_a_limit_of_operations() -> None:

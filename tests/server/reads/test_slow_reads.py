@@ -104,35 +104,29 @@ LOADS = [
 
 @pytest.mark.costly
 @pytest.mark.parametrize("load", cases(LOADS, fast=3))
-def test_cold_keys_stop_neither_the_leader_nor_its_followers(load):
-    @in_world(groups=(1,), controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        clerk = await store_cold(world, ttl=1000 if load in (ttls, puts_over_ttls, renewals) else None)
-        elections, began = world.invariants.elections, world_time()
-        await load(world, clerk)
-        assert world_time() - began < len(KEYS) * READ_SECONDS / 2
-        await world.converge(10.0)
-        # Each key before the first sample takes two reads. The sample, its trial and a sweep take four.
-        assert 0 < blocked_reads(world) <= 2 * TRIAL_KEYS + 4
-        assert world.invariants.elections == elections
-        world.compare_replicas()
-
-    scenario()
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_cold_keys_stop_neither_the_leader_nor_its_followers(world: World, *, load):
+    clerk = await store_cold(world, ttl=1000 if load in (ttls, puts_over_ttls, renewals) else None)
+    elections, began = world.invariants.elections, world_time()
+    await load(world, clerk)
+    assert world_time() - began < len(KEYS) * READ_SECONDS / 2
+    await world.converge(10.0)
+    # Each key before the first sample takes two reads. The sample, its trial and a sweep take four.
+    assert 0 < blocked_reads(world) <= 2 * TRIAL_KEYS + 4
+    assert world.invariants.elections == elections
+    world.compare_replicas()
 
 
 @pytest.mark.parametrize("load", cases([multi_get, ttls], fast=1))
-def test_a_long_read_costs_no_election_if_its_prefetch_overflows_the_cache(load):
-    @in_world(groups=(1,), controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        clerk = await store_cold(world, ttl=1000 if load is ttls else None)
-        for process in world.of(1):
-            process.reads.cache_keys = SLICE_PAIRS // 4
-        elections = world.invariants.elections
-        await load(world, clerk)
-        assert blocked_reads(world) < len(KEYS) / 4
-        assert world.invariants.elections == elections
-
-    scenario()
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_a_long_read_costs_no_election_if_its_prefetch_overflows_the_cache(world: World, *, load):
+    clerk = await store_cold(world, ttl=1000 if load is ttls else None)
+    for process in world.of(1):
+        process.reads.cache_keys = SLICE_PAIRS // 4
+    elections = world.invariants.elections
+    await load(world, clerk)
+    assert blocked_reads(world) < len(KEYS) / 4
+    assert world.invariants.elections == elections
 
 
 @pytest.mark.costly
@@ -179,28 +173,25 @@ async def delay_prefetches(process, clerk, seconds):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("keys", [KEYS[:1], KEYS[:2]], ids=["single get", "frame"])
-def test_a_late_prefetch_does_not_read_a_shard_that_has_moved(keys):
-    @in_world(groups=(1,), controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        clerk, leader = await store_cold(world, KEYS[:20]), await world.leader(1)
-        await delay_prefetches(leader, clerk, 0.0)
-        release, cache = asyncio.Future(), leader.group.machine.engine._cache
-        load, waits = cache.load, Counter()
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_a_late_prefetch_does_not_read_a_shard_that_has_moved(world: World, *, keys):
+    clerk, leader = await store_cold(world, KEYS[:20]), await world.leader(1)
+    await delay_prefetches(leader, clerk, 0.0)
+    release, cache = asyncio.Future(), leader.group.machine.engine._cache
+    load, waits = cache.load, Counter()
 
-        def load_late(items, max_bytes, is_urgent):
-            waits["reads"] += not is_urgent
-            return load(items, max_bytes, is_urgent) if is_urgent else asyncio.shield(release)
+    def load_late(items, max_bytes, is_urgent):
+        waits["reads"] += not is_urgent
+        return load(items, max_bytes, is_urgent) if is_urgent else asyncio.shield(release)
 
-        cache.load = load_late
-        reading = asyncio.create_task(clerk.multi_get(keys))
-        await world.join(2)
-        await world.move(next(iter((await world.config()).by_id)), 2)
-        await world.settle()
-        assert waits["reads"]
-        release.set_result(None)
-        assert await reading == dict.fromkeys(keys, b"1")
-
-    scenario()
+    cache.load = load_late
+    reading = asyncio.create_task(clerk.multi_get(keys))
+    await world.join(2)
+    await world.move(next(iter((await world.config()).by_id)), 2)
+    await world.settle()
+    assert waits["reads"]
+    release.set_result(None)
+    assert await reading == dict.fromkeys(keys, b"1")
 
 
 @in_world(groups=(1,), controllers=1, shards=1)

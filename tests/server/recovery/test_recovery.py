@@ -24,6 +24,7 @@ from shardkv.wire.kv.features import FLOOR, LEVEL
 from shardkv.wire.status import START_SECONDS
 from tests.gateway.grpc_world import FrontEnd, RpcFailure, identity, service_at
 from tests.helpers.cases import cases
+from tests.helpers.runners import run_with
 from tests.mutants import recoveries
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor, is_last_chunk, survivor_with_uncommitted
@@ -265,31 +266,29 @@ async def assert_closed_until_start(site, gid, silent):
 
 
 @pytest.mark.parametrize("source", cases(["serves", "is frozen again", "is recovered", "took it back"], fast=2))
-def test_an_uncommitted_last_chunk_does_not_replace_a_newer_copy(source):
-    async def scenario(site):
-        world = site.world
-        await site.begin_slow_move()
-        survivor = await survivor_with_uncommitted(site.world, 2, is_last_chunk)
-        epoch = site.shard_at(2).epoch
-        await site.group(2).replica.propose(commands.abandon(1, epoch, 0))
-        await site.write(NEW)
-        if source == "is frozen again":
-            await site.group(1).replica.propose(commands.freeze(1, epoch, 1))
-        elif source == "took it back":
-            await world.move(1, 1)
-            await until(lambda: site.shard_at(1).state is State.SERVING)
-        if source == "is recovered":
-            await site.recover(Survivor(world, 1), survivor)
-        else:
-            world.kill(world.of(1)[0])
-            await site.recover(survivor)
-            await assert_closed_until_start(site, 2, silent=1)
-        await asyncio.sleep(10)
-        await site.operator.repair()
-        assert await site.read() == dict.fromkeys(KEYS, NEW)
-        await site.assert_one_owner()
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_an_uncommitted_last_chunk_does_not_replace_a_newer_copy(site, *, source):
+    world = site.world
+    await site.begin_slow_move()
+    survivor = await survivor_with_uncommitted(site.world, 2, is_last_chunk)
+    epoch = site.shard_at(2).epoch
+    await site.group(2).replica.propose(commands.abandon(1, epoch, 0))
+    await site.write(NEW)
+    if source == "is frozen again":
+        await site.group(1).replica.propose(commands.freeze(1, epoch, 1))
+    elif source == "took it back":
+        await world.move(1, 1)
+        await until(lambda: site.shard_at(1).state is State.SERVING)
+    if source == "is recovered":
+        await site.recover(Survivor(world, 1), survivor)
+    else:
+        world.kill(world.of(1)[0])
+        await site.recover(survivor)
+        await assert_closed_until_start(site, 2, silent=1)
+    await asyncio.sleep(10)
+    await site.operator.repair()
+    assert await site.read() == dict.fromkeys(KEYS, NEW)
+    await site.assert_one_owner()
 
 
 @simulated
@@ -301,60 +300,53 @@ async def test_an_uncommitted_last_chunk_counts_if_the_source_is_still_frozen_fo
 
 
 @pytest.mark.parametrize("has_target_served", cases([True, False], fast=1))
-def test_an_uncommitted_take_back_counts_only_if_the_target_has_not_served(has_target_served):
-    async def scenario(site):
-        world = site.world
-        await site.begin_slow_move()
-        epoch = site.shard_at(1).epoch
-        # The target misses the return, and so goes on copying.
-        with mock.patch.object(site.group(2).machine.ownership, "may_learn", return_value=False):
-            site.group(2).leader_tasks._claim = lambda joined: asyncio.sleep(1)
-            interception = survivor_with_uncommitted(
-                site.world, 1, commands.take_back_unfrozen(1, epoch).__eq__
-            )
-            survivor, _ = await asyncio.gather(interception, world.move(1, 1))
-            if has_target_served:
-                await until(lambda: site.shard_at(2).serves)
-                await site.grpc(2, "Put", pb.PutRequest(key=LOW, value=NEW))
-            world.kill(world.of(2)[0])
-        await site.recover(survivor)
-        await assert_closed_until_start(site, 1, silent=2)
-        await asyncio.sleep(10)
-        assert site.group(1).gate.is_closed == has_target_served
-        await site.operator.repair()
-        assert await site.read() == dict.fromkeys(KEYS, OLD) | {LOW: NEW if has_target_served else OLD}
-        await site.assert_one_owner()
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_an_uncommitted_take_back_counts_only_if_the_target_has_not_served(site, *, has_target_served):
+    world = site.world
+    await site.begin_slow_move()
+    epoch = site.shard_at(1).epoch
+    # The target misses the return, and so goes on copying.
+    with mock.patch.object(site.group(2).machine.ownership, "may_learn", return_value=False):
+        site.group(2).leader_tasks._claim = lambda joined: asyncio.sleep(1)
+        interception = survivor_with_uncommitted(site.world, 1, commands.take_back_unfrozen(1, epoch).__eq__)
+        survivor, _ = await asyncio.gather(interception, world.move(1, 1))
+        if has_target_served:
+            await until(lambda: site.shard_at(2).serves)
+            await site.grpc(2, "Put", pb.PutRequest(key=LOW, value=NEW))
+        world.kill(world.of(2)[0])
+    await site.recover(survivor)
+    await assert_closed_until_start(site, 1, silent=2)
+    await asyncio.sleep(10)
+    assert site.group(1).gate.is_closed == has_target_served
+    await site.operator.repair()
+    assert await site.read() == dict.fromkeys(KEYS, OLD) | {LOW: NEW if has_target_served else OLD}
+    await site.assert_one_owner()
 
 
 @pytest.mark.parametrize("source", cases(["starts", "is lost", "has left"], fast=1))
-def test_writes_survive_after_a_last_chunk_whose_commit_is_unproven(source):
+@run_with(simulate)
+async def test_writes_survive_after_a_last_chunk_whose_commit_is_unproven(site, *, source):
     """The log is like that of an older release. A second recovery and a new leader keep the doubt."""
-
-    async def scenario(site):
-        world = site.world
-        site.group(2).leader_tasks._prove_takeover = mock.AsyncMock()
-        await site.change("move 1 2", *["leave 1"] * (source == "has left"))
-        await site.write(NEW)
-        world.kill(world.of(1)[0])
-        await site.recover(Survivor(world, 2))
-        await asyncio.sleep(1)
-        await site.group(2).machine.flush()
-        await site.recover(Survivor(world, 2))
-        newcomer = world.add_member(2)
-        await world.start(newcomer)
-        await site.admin(f"member add 2 {newcomer.replica}={newcomer.address}")
-        await site.admin("transfer-leader 2")
-        await asyncio.sleep(10)
-        assert newcomer.group.leader_tasks.reconciler.status().awaited_groups == [1]
-        if source == "starts":
-            await world.start_all()
-        else:
-            await site.admin("leave 1 --data-is-lost --yes")
-        assert await site.read() == dict.fromkeys(KEYS, NEW)
-
-    simulate(scenario)
+    world = site.world
+    site.group(2).leader_tasks._prove_takeover = mock.AsyncMock()
+    await site.change("move 1 2", *["leave 1"] * (source == "has left"))
+    await site.write(NEW)
+    world.kill(world.of(1)[0])
+    await site.recover(Survivor(world, 2))
+    await asyncio.sleep(1)
+    await site.group(2).machine.flush()
+    await site.recover(Survivor(world, 2))
+    newcomer = world.add_member(2)
+    await world.start(newcomer)
+    await site.admin(f"member add 2 {newcomer.replica}={newcomer.address}")
+    await site.admin("transfer-leader 2")
+    await asyncio.sleep(10)
+    assert newcomer.group.leader_tasks.reconciler.status().awaited_groups == [1]
+    if source == "starts":
+        await world.start_all()
+    else:
+        await site.admin("leave 1 --data-is-lost --yes")
+    assert await site.read() == dict.fromkeys(KEYS, NEW)
 
 
 @simulated
@@ -375,45 +367,40 @@ async def test_status_names_the_remedy_if_another_group_has_the_number_of_the_aw
 
 
 @pytest.mark.parametrize("owner", cases([2, 1], fast=1))
-def test_a_finished_or_cancelled_move_does_not_need_its_peer(owner):
-    async def scenario(site):
-        await site.begin_slow_move()
-        if owner == 1:
-            await site.world.move(1, 1)
-        await site.world.settle()
-        await site.write(NEW)
-        site.world.kill(site.world.of(3 - owner)[0])
-        await site.recover(Survivor(site.world, owner))
-        assert await site.read() == dict.fromkeys(KEYS, NEW)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_finished_or_cancelled_move_does_not_need_its_peer(site, *, owner):
+    await site.begin_slow_move()
+    if owner == 1:
+        await site.world.move(1, 1)
+    await site.world.settle()
+    await site.write(NEW)
+    site.world.kill(site.world.of(3 - owner)[0])
+    await site.recover(Survivor(site.world, owner))
+    assert await site.read() == dict.fromkeys(KEYS, NEW)
 
 
 @pytest.mark.parametrize("late", cases([[2], [1, 2]], fast=1))
-def test_an_uncommitted_move_of_the_controllers_gives_no_second_owner(late):
+@run_with(simulate)
+async def test_an_uncommitted_move_of_the_controllers_gives_no_second_owner(site, *, late):
     """Only their survivor has the move to group 2, which the `late` groups learn instead of that to group 3."""
-
-    async def scenario(site):
-        world = site.world
-        for gid in late:
-            world.kill(world.of(gid)[0])
-        survivor = Survivor(world, CONTROLLER)
-        now_ms = world.of(CONTROLLER)[0].raft.machine.clock_ms
-        move = ctl.AdminRequest(move={"shard": 1, "gid": 2}, session=bytes(16), seq=1, issued_ms=now_ms)
-        await survivor.append(move.SerializeToString())
-        await world.move(1, 3)
-        await asyncio.sleep(0.01)
-        world.network.isolate(world.of(3)[0].address, [world.of(1)[0].address])
-        await site.recover(survivor)
-        world.network.heal()
-        await world.start_all()
-        await asyncio.sleep(10)
-        assert sorted(site.shard_at(gid).state for gid in (2, 3)) == [State.PULLING, State.SERVING]
-        await site.operator.repair()
-        assert await site.read() == dict.fromkeys(KEYS, OLD)
-        await site.assert_one_owner()
-
-    simulate(scenario)
+    world = site.world
+    for gid in late:
+        world.kill(world.of(gid)[0])
+    survivor = Survivor(world, CONTROLLER)
+    now_ms = world.of(CONTROLLER)[0].raft.machine.clock_ms
+    move = ctl.AdminRequest(move={"shard": 1, "gid": 2}, session=bytes(16), seq=1, issued_ms=now_ms)
+    await survivor.append(move.SerializeToString())
+    await world.move(1, 3)
+    await asyncio.sleep(0.01)
+    world.network.isolate(world.of(3)[0].address, [world.of(1)[0].address])
+    await site.recover(survivor)
+    world.network.heal()
+    await world.start_all()
+    await asyncio.sleep(10)
+    assert sorted(site.shard_at(gid).state for gid in (2, 3)) == [State.PULLING, State.SERVING]
+    await site.operator.repair()
+    assert await site.read() == dict.fromkeys(KEYS, OLD)
+    await site.assert_one_owner()
 
 
 # ---- Partial copies
@@ -431,73 +418,66 @@ async def test_a_partial_copy_goes_once_its_source_is_declared_lost(site):
 
 
 @pytest.mark.parametrize("missed", cases(["move 1 2", "move 1 1", "move 1 3"], fast=1))
-def test_the_only_partial_copy_stays_until_an_operator_agrees(missed):
+@run_with(simulate)
+async def test_the_only_partial_copy_stays_until_an_operator_agrees(site, *, missed):
     """The last target has the partial copy, or the first one does. No group has a complete copy."""
-
-    async def scenario(site):
-        world = site.world
-        await site.begin_slow_move()
-        survivors = [Survivor(world, 2)]
-        await world.settle()
-        holders = {2, int(missed[-1])}
-        if len(holders) > 1:
-            await world.move(1, int(missed[-1]))
-            await asyncio.sleep(0.3)
-        await site.recover(*survivors)
-        await asyncio.sleep(20)
-        for gid in holders:
-            assert list(site.group(gid).machine.engine.scan(b"d1/", b"d10"))
-        assert "Any partial copy stays on its disk" in (await site.operator.type("status")).output
-        await site.admin("rebuild-map --yes", status=1)
-        await site.operator.repair()
-        assert await site.read() == {}
-        await site.assert_one_owner()
-
-    simulate(scenario)
+    world = site.world
+    await site.begin_slow_move()
+    survivors = [Survivor(world, 2)]
+    await world.settle()
+    holders = {2, int(missed[-1])}
+    if len(holders) > 1:
+        await world.move(1, int(missed[-1]))
+        await asyncio.sleep(0.3)
+    await site.recover(*survivors)
+    await asyncio.sleep(20)
+    for gid in holders:
+        assert list(site.group(gid).machine.engine.scan(b"d1/", b"d10"))
+    assert "Any partial copy stays on its disk" in (await site.operator.type("status")).output
+    await site.admin("rebuild-map --yes", status=1)
+    await site.operator.repair()
+    assert await site.read() == {}
+    await site.assert_one_owner()
 
 
 @pytest.mark.parametrize("change", cases(["move 1 2", "leave 1"], fast=1))
-def test_a_partial_copy_stays_until_its_source_replies(change):
-    async def scenario(site):
-        world = site.world
-        await site.begin_slow_move()
-        if change == "leave 1":
-            await site.admin(change)
-        world.kill(world.of(1)[0])
-        await site.recover(Survivor(world, 2))
-        await asyncio.sleep(10)
-        assert list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
-        await site.grpc(2, "Put", pb.PutRequest(key=b"a", value=NEW))  # Its other shard serves.
-        await world.start_all()
-        await world.settle()
-        assert await site.read() == dict.fromkeys(KEYS, OLD)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_partial_copy_stays_until_its_source_replies(site, *, change):
+    world = site.world
+    await site.begin_slow_move()
+    if change == "leave 1":
+        await site.admin(change)
+    world.kill(world.of(1)[0])
+    await site.recover(Survivor(world, 2))
+    await asyncio.sleep(10)
+    assert list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
+    await site.grpc(2, "Put", pb.PutRequest(key=b"a", value=NEW))  # Its other shard serves.
+    await world.start_all()
+    await world.settle()
+    assert await site.read() == dict.fromkeys(KEYS, OLD)
 
 
 @pytest.mark.parametrize("source", cases(["is lost", "is replaced", "starts"], fast=1))
-def test_a_cancelled_move_deletes_its_partial_copy_without_the_source(source):
-    async def scenario(site):
-        world = site.world
-        await site.begin_slow_move()
-        if source == "starts":
-            world.kill(world.of(1)[0])
-        else:
-            world.wipe_group(1)
-        if source == "is replaced":
-            await world.start_all()
-        assert list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
-        await world.move(1, 1)
-        await asyncio.sleep(20)
-        assert not list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
-        if source == "starts":
-            await world.start_all()
-        else:
-            await site.admin("leave 1 --data-is-lost --yes")
-        await world.settle()
-        assert await site.read() == (dict.fromkeys(KEYS, OLD) if source == "starts" else {})
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_cancelled_move_deletes_its_partial_copy_without_the_source(site, *, source):
+    world = site.world
+    await site.begin_slow_move()
+    if source == "starts":
+        world.kill(world.of(1)[0])
+    else:
+        world.wipe_group(1)
+    if source == "is replaced":
+        await world.start_all()
+    assert list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
+    await world.move(1, 1)
+    await asyncio.sleep(20)
+    assert not list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
+    if source == "starts":
+        await world.start_all()
+    else:
+        await site.admin("leave 1 --data-is-lost --yes")
+    await world.settle()
+    assert await site.read() == (dict.fromkeys(KEYS, OLD) if source == "starts" else {})
 
 
 @simulated
@@ -542,30 +522,28 @@ async def test_a_recovered_group_serves_nothing_without_the_controllers(site):
 
 
 @pytest.mark.parametrize("gids", cases([[1], [1, 2]], fast=1))
-def test_only_a_shard_that_a_silent_group_may_have_is_held_back(gids):
-    async def scenario(site):
-        world = site.world
-        survivors = [Survivor(world, gid) for gid in gids]
-        await site.change(SPLIT, "move 4 2", "move 4 3")
-        await site.write(NEW)
-        world.kill(world.of(3)[0])
-        await site.recover(*survivors)
-        await site.write(b"later", [LOW])
-        # The doubt outlasts a change of the members, and binds the new leader too.
-        newcomer = world.add_member(1)
-        await world.start(newcomer)
-        await site.admin(f"member add 1 {newcomer.replica}={newcomer.address}")
-        await site.admin("transfer-leader 1")
-        await site.write(b"later", [LOW])
-        assert site.group(1).leader_tasks.reconciler.status().awaits_map  # It would have to begin again.
-        for gid in gids:
-            with pytest.raises(RpcFailure):
-                await site.grpc(gid, "Get", pb.GetRequest(key=HIGH))
-        await world.start_all()
-        await world.settle()
-        assert (await site.read())[HIGH] == NEW
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_only_a_shard_that_a_silent_group_may_have_is_held_back(site, *, gids):
+    world = site.world
+    survivors = [Survivor(world, gid) for gid in gids]
+    await site.change(SPLIT, "move 4 2", "move 4 3")
+    await site.write(NEW)
+    world.kill(world.of(3)[0])
+    await site.recover(*survivors)
+    await site.write(b"later", [LOW])
+    # The doubt outlasts a change of the members, and binds the new leader too.
+    newcomer = world.add_member(1)
+    await world.start(newcomer)
+    await site.admin(f"member add 1 {newcomer.replica}={newcomer.address}")
+    await site.admin("transfer-leader 1")
+    await site.write(b"later", [LOW])
+    assert site.group(1).leader_tasks.reconciler.status().awaits_map  # It would have to begin again.
+    for gid in gids:
+        with pytest.raises(RpcFailure):
+            await site.grpc(gid, "Get", pb.GetRequest(key=HIGH))
+    await world.start_all()
+    await world.settle()
+    assert (await site.read())[HIGH] == NEW
 
 
 @simulated
@@ -614,26 +592,24 @@ async def test_a_rebuilt_history_is_whole_although_a_moving_shard_is_merged_away
 
 
 @pytest.mark.parametrize("has_finished", [False, True])
-def test_a_loss_waits_for_a_departed_group_only_if_that_may_have_the_keys(has_finished):
-    async def scenario(site):
-        world = site.world
-        if has_finished:
-            await site.change("move 1 3", "move 1 2")
-        else:
-            await site.begin_slow_move()
-        await world.leave(1)
-        world.kill(world.of(1)[0])
-        world.wipe_group(2)
-        await asyncio.sleep(1)
-        output = await site.admin("leave 2 --data-is-lost", status=0 if has_finished else 1)
-        if not has_finished:
-            assert "`shardkv admin leave 1 2 --data-is-lost`" in output
-            await world.start(world.of(1)[0])
-            await asyncio.sleep(2)
-            await site.change("leave 2 --data-is-lost --yes")
-            assert await site.read() == dict.fromkeys(KEYS, OLD)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_loss_waits_for_a_departed_group_only_if_that_may_have_the_keys(site, *, has_finished):
+    world = site.world
+    if has_finished:
+        await site.change("move 1 3", "move 1 2")
+    else:
+        await site.begin_slow_move()
+    await world.leave(1)
+    world.kill(world.of(1)[0])
+    world.wipe_group(2)
+    await asyncio.sleep(1)
+    output = await site.admin("leave 2 --data-is-lost", status=0 if has_finished else 1)
+    if not has_finished:
+        assert "`shardkv admin leave 1 2 --data-is-lost`" in output
+        await world.start(world.of(1)[0])
+        await asyncio.sleep(2)
+        await site.change("leave 2 --data-is-lost --yes")
+        assert await site.read() == dict.fromkeys(KEYS, OLD)
 
 
 # ---- Reassignments
@@ -717,98 +693,93 @@ async def test_a_group_that_missed_the_departure_of_a_returning_shard_loses_its_
 
 
 @pytest.mark.parametrize("gid", cases([1, 2], fast=1))
-def test_a_group_is_recovered_from_before_a_move_that_a_rebuilt_map_lacks(gid):
+@run_with(simulate)
+async def test_a_group_is_recovered_from_before_a_move_that_a_rebuilt_map_lacks(site, *, gid):
     """The rebuilt history has only the shard's return, which fits neither group's survivor."""
-
-    async def scenario(site):
-        world = site.world
-        controllers, survivor = Survivor(world, CONTROLLER), Survivor(world, gid)
-        await site.change("move 1 2")
-        await site.write(NEW)
-        with mock.patch.object(ShardFetcher, "_fetch_chunk", return_value=False):
-            await world.move(1, 1)
-            await asyncio.sleep(1)
-            await site.recover(controllers)
-            await asyncio.sleep(11)
-            await site.admin("rebuild-map --yes")
-        if gid == 2:
-            await world.settle()
-        else:
-            world.kill(world.of(2)[0])
-        await site.recover(survivor)
-        await asyncio.sleep(START_SECONDS + 10)
-        assert site.group(gid).gate.is_closed == (gid == 1)
-        assert "disagree on who owns" in (await site.operator.type("status")).output
-        await world.start_all()
-        await site.operator.repair()
-        assert await site.read() == dict.fromkeys(KEYS, NEW)
-        await site.change("move 1 3", f"move 1 {gid}")
-        await site.assert_one_owner()
-
-    simulate(scenario)
+    world = site.world
+    controllers, survivor = Survivor(world, CONTROLLER), Survivor(world, gid)
+    await site.change("move 1 2")
+    await site.write(NEW)
+    with mock.patch.object(ShardFetcher, "_fetch_chunk", return_value=False):
+        await world.move(1, 1)
+        await asyncio.sleep(1)
+        await site.recover(controllers)
+        await asyncio.sleep(11)
+        await site.admin("rebuild-map --yes")
+    if gid == 2:
+        await world.settle()
+    else:
+        world.kill(world.of(2)[0])
+    await site.recover(survivor)
+    await asyncio.sleep(START_SECONDS + 10)
+    assert site.group(gid).gate.is_closed == (gid == 1)
+    assert "disagree on who owns" in (await site.operator.type("status")).output
+    await world.start_all()
+    await site.operator.repair()
+    assert await site.read() == dict.fromkeys(KEYS, NEW)
+    await site.change("move 1 3", f"move 1 {gid}")
+    await site.assert_one_owner()
 
 
 @pytest.mark.parametrize("is_join_lost", [True, False])
 @pytest.mark.parametrize("is_down_during_rebuild", [False, True])
-def test_a_shard_reaches_a_group_that_has_missed_its_second_join(is_join_lost, is_down_during_rebuild):
-    async def scenario(site):
-        world = site.world
-        (target,) = world.of(2)
-        await site.change("leave 2")
-        before_join = Survivor(world, CONTROLLER)
-        world.kill(target)
-        await world.join(2)
-        await world.move(3, 2)
-        await asyncio.sleep(1)
-        await site.recover(before_join if is_join_lost else Survivor(world, CONTROLLER))
-        if not is_down_during_rebuild:
-            await world.start(target)
-        await asyncio.sleep(11)
-        await site.admin("rebuild-map --yes")
-        if is_down_during_rebuild:  # The rebuilt map lacks its first join, by which it identifies itself.
-            await world.start(target)
-            await asyncio.sleep(5)
-            assert "start it on empty ones" in (await site.operator.type("status")).output
-            world.wipe_group(2)
-            await world.start(world.of(2)[0])
-        await site.operator.repair()
-        assert site.group(2).machine.ownership.descriptors[3].serves
-        assert await site.read() == dict.fromkeys(KEYS, OLD)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_shard_reaches_a_group_that_has_missed_its_second_join(
+    site, *, is_join_lost, is_down_during_rebuild
+):
+    world = site.world
+    (target,) = world.of(2)
+    await site.change("leave 2")
+    before_join = Survivor(world, CONTROLLER)
+    world.kill(target)
+    await world.join(2)
+    await world.move(3, 2)
+    await asyncio.sleep(1)
+    await site.recover(before_join if is_join_lost else Survivor(world, CONTROLLER))
+    if not is_down_during_rebuild:
+        await world.start(target)
+    await asyncio.sleep(11)
+    await site.admin("rebuild-map --yes")
+    if is_down_during_rebuild:  # The rebuilt map lacks its first join, by which it identifies itself.
+        await world.start(target)
+        await asyncio.sleep(5)
+        assert "start it on empty ones" in (await site.operator.type("status")).output
+        world.wipe_group(2)
+        await world.start(world.of(2)[0])
+    await site.operator.repair()
+    assert site.group(2).machine.ownership.descriptors[3].serves
+    assert await site.read() == dict.fromkeys(KEYS, OLD)
 
 
 @pytest.mark.parametrize("fate", ["lost before", "lost after", "returns", "returns without its second join"])
-def test_a_rebuilt_map_keeps_both_joins_that_unfinished_moves_name(fate):
-    async def scenario(site):
-        world = site.world
-        (twice_joined,) = world.of(1)
-        survivor = Survivor(world, CONTROLLER)
-        with mock.patch.dict(site.group(1).handlers, {"shard.pull": lambda payload: asyncio.Event().wait()}):
-            await world.leave(1, force=True)
-            if fate == "returns without its second join":
-                world.kill(twice_joined)
-            await world.join(1)
-            await world.move(1, 3 if (await world.config()).by_id[1].gid == 2 else 2)
-            await asyncio.sleep(1)
-            if fate in ("lost before", "returns"):
-                world.kill(twice_joined)
-            await site.recover(survivor)
-            await asyncio.sleep(11)
-            await site.admin("rebuild-map --yes")
-        if fate.startswith("lost"):
-            world.wipe_group(1)
-            site.operator = Operator(world, {1})
-        else:
-            await world.start(twice_joined)
-            site.group(1).handlers["shard.pull"] = lambda payload: asyncio.Event().wait()
-            await asyncio.sleep(5)
-            assert "a replica still has the data" in await site.admin("leave 1 --data-is-lost", status=1)
-            await world.restart(twice_joined)
-        await site.operator.repair()
-        assert await site.read() == ({} if fate.startswith("lost") else dict.fromkeys(KEYS, OLD))
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_rebuilt_map_keeps_both_joins_that_unfinished_moves_name(site, *, fate):
+    world = site.world
+    (twice_joined,) = world.of(1)
+    survivor = Survivor(world, CONTROLLER)
+    with mock.patch.dict(site.group(1).handlers, {"shard.pull": lambda payload: asyncio.Event().wait()}):
+        await world.leave(1, force=True)
+        if fate == "returns without its second join":
+            world.kill(twice_joined)
+        await world.join(1)
+        await world.move(1, 3 if (await world.config()).by_id[1].gid == 2 else 2)
+        await asyncio.sleep(1)
+        if fate in ("lost before", "returns"):
+            world.kill(twice_joined)
+        await site.recover(survivor)
+        await asyncio.sleep(11)
+        await site.admin("rebuild-map --yes")
+    if fate.startswith("lost"):
+        world.wipe_group(1)
+        site.operator = Operator(world, {1})
+    else:
+        await world.start(twice_joined)
+        site.group(1).handlers["shard.pull"] = lambda payload: asyncio.Event().wait()
+        await asyncio.sleep(5)
+        assert "a replica still has the data" in await site.admin("leave 1 --data-is-lost", status=1)
+        await world.restart(twice_joined)
+    await site.operator.repair()
+    assert await site.read() == ({} if fate.startswith("lost") else dict.fromkeys(KEYS, OLD))
 
 
 @simulated

@@ -18,6 +18,7 @@ from shardkv.wire.calls import Code, Unreachable, ok_reply
 from shardkv.wire.status import ReplicaStatus
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases
+from tests.helpers.runners import run_with
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor
 from tests.sim.processes import Settings
@@ -111,113 +112,103 @@ async def bring_back(world, replica):
 
 @pytest.mark.parametrize("role", cases(["follower", "leader"], fast=1))
 @pytest.mark.parametrize("knows_of_return", cases([False, True], fast=1))
-def test_the_last_complete_copy_stays_although_an_outdated_replica_shows_a_newer_one(role, knows_of_return):
+@run_with(simulate)
+async def test_the_last_complete_copy_stays_although_an_outdated_replica_shows_a_newer_one(
+    world, *, role, knows_of_return
+):
     """The newer copy has returned to the recovered group, and was lost with its majority."""
-
-    async def scenario(world):
-        survivor = Survivor(world, 1)
-        await move(world, 2)
-        await write(world, NEW)
-        if knows_of_return:
-            await begin_slow_move(world, 1)
-        outdated, others = await cut_off(world, 2, role)
-        if not knows_of_return:
-            await world.move(1, 1)
-        await wait_for_release(others)
-        await recover_without(world, survivor, others)
-        assert outdated.group.machine.ownership.descriptors[1].is_complete
-        assert outdated.raft.is_leader == (role == "leader")
-        assert stored_values(world, 1) == [OLD] * len(KEYS)
-        assert "holds back shard 1 until group 2 confirms" in await status(world)
-        assert world.of(1)[0].group.status().recovery.silent_groups == [2]
-
-        await bring_back(world, outdated)
-        assert "`shardkv admin rebuild-map --data-is-lost`" in await status(world)
-        await Operator(world).repair()
-        assert await values(world) == {OLD}
-
-    simulate(scenario)
-
-
-def test_the_last_partial_copy_stays_although_an_outdated_replica_shows_a_complete_one():
-    async def scenario(world):
-        outdated, others = await cut_off(world, 1, "follower")
-        await begin_slow_move(world, 2)
-        survivor = Survivor(world, 2)
-        await wait_for_release(others)
-        await recover_without(world, survivor, others)
-        assert 0 < len(stored_values(world, 2)) < len(KEYS)
-
-        await bring_back(world, outdated)
-        assert 0 < len(stored_values(world, 2)) < len(KEYS)
-        assert "Any partial copy stays on its disk" in await status(world)
-
-    simulate(scenario)
-
-
-def test_a_follower_suffices_to_show_a_copy_that_is_where_the_map_wants_it():
-    async def scenario(world):
-        survivor = Survivor(world, 1)
-        await move(world, 2)
-        await write(world, NEW)
-        leader = await world.leader(2)
-        world.network.isolate(leader.address, [each.address for each in world.of(1)])
-        await survivor.recover()
-        await asyncio.sleep(15)
-        assert leader.raft.is_leader
-        assert not stored_values(world, 1)
-        assert not world.of(1)[0].group.gate.is_recovering
-
-    simulate(scenario)
-
-
-def test_an_older_copy_goes_by_itself_once_a_leader_confirms_a_newer_one_that_is_moving():
-    async def scenario(world):
-        survivor = Survivor(world, 1)
-        await move(world, 2)
-        await write(world, NEW)
+    survivor = Survivor(world, 1)
+    await move(world, 2)
+    await write(world, NEW)
+    if knows_of_return:
         await begin_slow_move(world, 1)
-        follower, others = await cut_off(world, 2, "follower")
-        await recover_without(world, survivor, others)
-        assert stored_values(world, 1) == [OLD] * len(KEYS)
+    outdated, others = await cut_off(world, 2, role)
+    if not knows_of_return:
+        await world.move(1, 1)
+    await wait_for_release(others)
+    await recover_without(world, survivor, others)
+    assert outdated.group.machine.ownership.descriptors[1].is_complete
+    assert outdated.raft.is_leader == (role == "leader")
+    assert stored_values(world, 1) == [OLD] * len(KEYS)
+    assert "holds back shard 1 until group 2 confirms" in await status(world)
+    assert world.of(1)[0].group.status().recovery.silent_groups == [2]
 
-        await bring_back(world, follower)
-        await world.settle()
-        assert not await Operator(world).follow_advice()
-        assert await values(world) == {NEW}
+    await bring_back(world, outdated)
+    assert "`shardkv admin rebuild-map --data-is-lost`" in await status(world)
+    await Operator(world).repair()
+    assert await values(world) == {OLD}
 
-    simulate(scenario)
+
+@run_with(simulate)
+async def test_the_last_partial_copy_stays_although_an_outdated_replica_shows_a_complete_one(world):
+    outdated, others = await cut_off(world, 1, "follower")
+    await begin_slow_move(world, 2)
+    survivor = Survivor(world, 2)
+    await wait_for_release(others)
+    await recover_without(world, survivor, others)
+    assert 0 < len(stored_values(world, 2)) < len(KEYS)
+
+    await bring_back(world, outdated)
+    assert 0 < len(stored_values(world, 2)) < len(KEYS)
+    assert "Any partial copy stays on its disk" in await status(world)
+
+
+@run_with(simulate)
+async def test_a_follower_suffices_to_show_a_copy_that_is_where_the_map_wants_it(world):
+    survivor = Survivor(world, 1)
+    await move(world, 2)
+    await write(world, NEW)
+    leader = await world.leader(2)
+    world.network.isolate(leader.address, [each.address for each in world.of(1)])
+    await survivor.recover()
+    await asyncio.sleep(15)
+    assert leader.raft.is_leader
+    assert not stored_values(world, 1)
+    assert not world.of(1)[0].group.gate.is_recovering
+
+
+@run_with(simulate)
+async def test_an_older_copy_goes_by_itself_once_a_leader_confirms_a_newer_one_that_is_moving(world):
+    survivor = Survivor(world, 1)
+    await move(world, 2)
+    await write(world, NEW)
+    await begin_slow_move(world, 1)
+    follower, others = await cut_off(world, 2, "follower")
+    await recover_without(world, survivor, others)
+    assert stored_values(world, 1) == [OLD] * len(KEYS)
+
+    await bring_back(world, follower)
+    await world.settle()
+    assert not await Operator(world).follow_advice()
+    assert await values(world) == {NEW}
 
 
 @pytest.mark.parametrize("late", ["reply", "commit"])
-def test_two_groups_do_not_delete_their_copies_because_of_each_other(late):
+@run_with(simulate)
+async def test_two_groups_do_not_delete_their_copies_because_of_each_other(world, *, late):
     """The shard has moved to group 2 and back. As group 2 deletes its copy, group 1 forgets both moves."""
+    survivor = Survivor(world, 1)
+    await move(world, 2)
+    call, is_confirmed = world.network.call, asyncio.Event()
 
-    async def scenario(world):
-        survivor = Survivor(world, 1)
-        await move(world, 2)
-        call, is_confirmed = world.network.call, asyncio.Event()
+    async def delay_the_deletion(source, target, method, *arguments, **options):
+        reply = await call(source, target, method, *arguments, **options)
+        is_to_source = source.startswith("g2-") and method == "shard.serves" and reply[0] == Code.OK
+        if is_to_source and pb.ServesReply.FromString(reply[1:]).yes and not is_confirmed.is_set():
+            is_confirmed.set()
+            if late == "reply":
+                await asyncio.sleep(1.9)
+            else:
+                slow_down_for_one_sync(world.of(2), 1.9)
+        return reply
 
-        async def delay_the_deletion(source, target, method, *arguments, **options):
-            reply = await call(source, target, method, *arguments, **options)
-            is_to_source = source.startswith("g2-") and method == "shard.serves" and reply[0] == Code.OK
-            if is_to_source and pb.ServesReply.FromString(reply[1:]).yes and not is_confirmed.is_set():
-                is_confirmed.set()
-                if late == "reply":
-                    await asyncio.sleep(1.9)
-                else:
-                    slow_down_for_one_sync(world.of(2), 1.9)
-            return reply
-
-        world.network.call = delay_the_deletion
-        await world.move(1, 1)
-        await is_confirmed.wait()
-        await survivor.recover()
-        await asyncio.sleep(30)
-        await Operator(world).repair()
-        assert await values(world) == {OLD}
-
-    simulate(scenario)
+    world.network.call = delay_the_deletion
+    await world.move(1, 1)
+    await is_confirmed.wait()
+    await survivor.recover()
+    await asyncio.sleep(30)
+    await Operator(world).repair()
+    assert await values(world) == {OLD}
 
 
 def slow_down_for_one_sync(processes, seconds):

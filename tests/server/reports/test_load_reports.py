@@ -246,31 +246,29 @@ def test_a_group_without_calls_is_never_late_with_its_report(monkeypatch: pytest
 
 
 @pytest.mark.costly
-def test_a_follower_does_not_keep_what_it_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+@in_world(groups=(1, 2), controllers=1, shards=2, auto="off")
+async def test_a_follower_does_not_keep_what_it_counted(
+    world: World, *, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A follower counts as the leader does, so it must also drop departed shards and the keys of the last
     window.
     """
-
-    @in_world(groups=(1, 2), controllers=1, shards=2, auto="off")
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        for number in range(300):
-            await clerk.put(f"{number:03d}", "x")
-        config = await world.config()
-        shard = config.lookup(b"100")
-        await world.move(shard.id, 3 - shard.gid)
-        await world.settle()
-        await asyncio.sleep(25.0)  # Reports are rare while the balancer is not acting on them.
-        for process in world.of(shard.gid):
-            machine = process.raft.machine
-            assert isinstance(machine, ShardMachine)
-            assert shard.id not in machine.loads, process.address
-        for process in world.of(3 - shard.gid):
-            machine = process.raft.machine
-            assert isinstance(machine, ShardMachine)
-            assert all(len(load.keys) <= MAX_SAMPLES // 2 for load in machine.loads.values())
-
-    scenario()
+    clerk = world.clerk()
+    for number in range(300):
+        await clerk.put(f"{number:03d}", "x")
+    config = await world.config()
+    shard = config.lookup(b"100")
+    await world.move(shard.id, 3 - shard.gid)
+    await world.settle()
+    await asyncio.sleep(25.0)  # Reports are rare while the balancer is not acting on them.
+    for process in world.of(shard.gid):
+        machine = process.raft.machine
+        assert isinstance(machine, ShardMachine)
+        assert shard.id not in machine.loads, process.address
+    for process in world.of(3 - shard.gid):
+        machine = process.raft.machine
+        assert isinstance(machine, ShardMachine)
+        assert all(len(load.keys) <= MAX_SAMPLES // 2 for load in machine.loads.values())
 
 
 def test_the_size_of_large_values_is_not_read_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

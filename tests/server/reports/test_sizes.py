@@ -100,20 +100,17 @@ def test_a_large_shard_is_estimated_until_it_is_scanned(small_limits, monkeypatc
 
 
 @pytest.mark.costly
-def test_the_first_status_after_a_load_or_its_expiry_is_exact(small_limits) -> None:
-    @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
-    async def scenario(world: World) -> None:
-        leader, clerk = await world.leader(1), world.clerk()
-        measured = leader.group._sizes
-        measured.start(lambda: True)
-        exact = await load_two_shapes(world)
-        await asyncio.gather(*(clerk.put(f"brief/{n}", "1", ttl=20) for n in range(100)))
-        await asyncio.sleep(3 * sizes.SETTLE_SECONDS)
-        assert measured._complete[1].keys == 400
-        await asyncio.sleep(25)
-        assert measured.all() == {1: exact}
-
-    scenario()
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_the_first_status_after_a_load_or_its_expiry_is_exact(world: World, *, small_limits) -> None:
+    leader, clerk = await world.leader(1), world.clerk()
+    measured = leader.group._sizes
+    measured.start(lambda: True)
+    exact = await load_two_shapes(world)
+    await asyncio.gather(*(clerk.put(f"brief/{n}", "1", ttl=20) for n in range(100)))
+    await asyncio.sleep(3 * sizes.SETTLE_SECONDS)
+    assert measured._complete[1].keys == 400
+    await asyncio.sleep(25)
+    assert measured.all() == {1: exact}
 
 
 @in_world(groups=(1, 2), controllers=1, replicas=1, shards=1)
@@ -130,17 +127,14 @@ async def test_a_command_that_waits_gets_the_known_size_of_a_moving_shard(world:
     assert "bytes" not in source.status(with_sizes=False).as_json()["shards"]["1"], "that size is outdated"
 
 
-def test_a_split_shard_does_not_keep_the_size_of_the_whole(small_limits) -> None:
-    @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
-    async def scenario(world: World) -> None:
-        await load_two_shapes(world)
-        measured = (await world.leader(1)).group._sizes
-        await watch(measured, 2)
-        await world.controller.admin(ctl.AdminRequest(split=ctl.SplitShard(shard=1, key=b"f")), 10)
-        await world.settle()
-        assert (await watch(measured, 2)).keys == measured.all()[2].keys == 150
-
-    scenario()
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_split_shard_does_not_keep_the_size_of_the_whole(world: World, *, small_limits) -> None:
+    await load_two_shapes(world)
+    measured = (await world.leader(1)).group._sizes
+    await watch(measured, 2)
+    await world.controller.admin(ctl.AdminRequest(split=ctl.SplitShard(shard=1, key=b"f")), 10)
+    await world.settle()
+    assert (await watch(measured, 2)).keys == measured.all()[2].keys == 150
 
 
 @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
@@ -279,19 +273,16 @@ def test_a_light_load_keeps_repeated_scans_slow_but_not_those_for_an_outdated_si
 
 
 @pytest.mark.parametrize("idle_seconds", [0, 3 * sizes.SETTLE_SECONDS])
-def test_a_restore_replaces_the_size_of_the_empty_shard(idle_seconds) -> None:
-    @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
-    async def scenario(world: World) -> None:
-        measured = (await world.leader(1)).group._sizes
-        measured.start(lambda: True)
-        assert await watch(measured, 1) == sizes.ShardSize(0, 0)
-        await asyncio.sleep(2 * sizes.IDLE_SECONDS)
-        await restore(world)
-        await asyncio.sleep(idle_seconds)
-        exact = sizes.ShardSize(sum(len(key) + len(value) for key, value in NEW), len(NEW))
-        assert measured.scanned_bytes(1) == (exact.size if idle_seconds else None)
-        assert measured.all() == ({1: exact} if idle_seconds else {})
-        assert await watch(measured, 1) == exact
-        await measured.stop()
-
-    scenario()
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_restore_replaces_the_size_of_the_empty_shard(world: World, *, idle_seconds) -> None:
+    measured = (await world.leader(1)).group._sizes
+    measured.start(lambda: True)
+    assert await watch(measured, 1) == sizes.ShardSize(0, 0)
+    await asyncio.sleep(2 * sizes.IDLE_SECONDS)
+    await restore(world)
+    await asyncio.sleep(idle_seconds)
+    exact = sizes.ShardSize(sum(len(key) + len(value) for key, value in NEW), len(NEW))
+    assert measured.scanned_bytes(1) == (exact.size if idle_seconds else None)
+    assert measured.all() == ({1: exact} if idle_seconds else {})
+    assert await watch(measured, 1) == exact
+    await measured.stop()

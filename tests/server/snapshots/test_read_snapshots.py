@@ -253,37 +253,33 @@ async def test_a_shard_that_migrates_between_the_probes_and_the_barriers_is_not_
 @pytest.mark.costly
 @pytest.mark.parametrize("has_identity", [False, True])
 @pytest.mark.parametrize("frozen_group", cases([1, 2], fast=1))
-def test_grpc_writes_outlast_a_barrier_and_are_applied_once(has_identity, frozen_group):
+@in_world(controllers=1)
+async def test_grpc_writes_outlast_a_barrier_and_are_applied_once(world, *, has_identity, frozen_group):
     """A transaction with an identity prepares its first part alone, so it matters which group votes no."""
+    clerk, keys = await fill(world)
+    service, frozen, calls = service_at(world, follower(world, 1)), keys[frozen_group], []
+    transfer = [{"key": keys[1], "add": -1}, {"key": keys[2], "add": 1}]
+    requests = [
+        (service.Put, pb.PutRequest(key=frozen + b"/put", value=b"1")),
+        (service.Txn, pb.TxnRequest(write=[{"key": frozen + b"/add", "add": 1}])),
+        (service.Txn, pb.TxnRequest(write=transfer)),
+        (service.Txn, pb.TxnRequest(write=transfer, read=[frozen], want_results=True)),
+    ]
 
-    @in_world(controllers=1)
-    async def scenario(world):
-        clerk, keys = await fill(world)
-        service, frozen, calls = service_at(world, follower(world, 1)), keys[frozen_group], []
-        transfer = [{"key": keys[1], "add": -1}, {"key": keys[2], "add": 1}]
-        requests = [
-            (service.Put, pb.PutRequest(key=frozen + b"/put", value=b"1")),
-            (service.Txn, pb.TxnRequest(write=[{"key": frozen + b"/add", "add": 1}])),
-            (service.Txn, pb.TxnRequest(write=transfer)),
-            (service.Txn, pb.TxnRequest(write=transfer, read=[frozen], want_results=True)),
-        ]
+    async def meanwhile():
+        for seq, (method, request) in enumerate(requests, 1):
+            if has_identity:
+                request.identity.CopyFrom(identity(seq))
+            calls.append(asyncio.ensure_future(method(request, Context(10))))
+        await asyncio.sleep(0.8)
+        assert not any(call.done() for call in calls)
 
-        async def meanwhile():
-            for seq, (method, request) in enumerate(requests, 1):
-                if has_identity:
-                    request.identity.CopyFrom(identity(seq))
-                calls.append(asyncio.ensure_future(method(request, Context(10))))
-            await asyncio.sleep(0.8)
-            assert not any(call.done() for call in calls)
-
-        with before_release(meanwhile), mock.patch.object(SnapshotCoordinator, "_open_alone", return_value=()):
-            snapshot = await world.clerk().snapshot(prefix=frozen)
-        assert all(reply.done for reply in (await asyncio.gather(*calls))[1:])
-        assert [pair async for pair in snapshot.scan()] == [(frozen, b"0")]
-        found = await clerk.multi_get([keys[1], keys[2], frozen + b"/put", frozen + b"/add"])
-        assert list(found.values()) == [b"-2", b"2", b"1", b"1"]
-
-    scenario()
+    with before_release(meanwhile), mock.patch.object(SnapshotCoordinator, "_open_alone", return_value=()):
+        snapshot = await world.clerk().snapshot(prefix=frozen)
+    assert all(reply.done for reply in (await asyncio.gather(*calls))[1:])
+    assert [pair async for pair in snapshot.scan()] == [(frozen, b"0")]
+    found = await clerk.multi_get([keys[1], keys[2], frozen + b"/put", frozen + b"/add"])
+    assert list(found.values()) == [b"-2", b"2", b"1", b"1"]
 
 
 @pytest.mark.costly

@@ -42,29 +42,26 @@ async def test_a_write_that_is_resent_while_it_commits_enters_the_log_once(world
     [({"group", "clerk"}, b"\x01"), ({"clerk"}, b"\x01"), ({"group"}, b"\xfe")],
     ids=["all links", "the clerk's link", "one of two groups"],
 )
-def test_a_transaction_of_large_parts_is_not_mistaken_for_an_abandoned_one(
-    narrow: set[str], other_key: bytes
+@in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
+async def test_a_transaction_of_large_parts_is_not_mistaken_for_an_abandoned_one(
+    world: World, *, narrow: set[str], other_key: bytes
 ) -> None:
-    @in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
-    async def scenario(world: World) -> None:
-        clerk = world.clerk(timeout=100.0)
-        for key in (b"\x01", other_key):
-            await clerk.put(key, "small")
-        gid = (await world.config()).lookup(b"\x01").gid
-        leader, sent = await world.leader(gid), world.network.sent["bytes"]
-        if "group" in narrow:
-            await narrow_links(world, gid)
-            # A leader that gave way would make the clerk resend too (`tests/cluster/test_slow_parts.py`).
-            leader.raft.node.pace.options = PaceOptions(only_if_hung=True)
-        if "clerk" in narrow:
-            world.network.bytes_per_second["clerk-0:1", leader.address] = RATE
-        async with clerk.transaction() as tx:
-            tx.put(other_key, "new")
-            for number in range(4):
-                tx.put(b"\x01%d" % number, bytes(600_000))
-        assert world.network.sent["bytes"] - sent < 2 * 1.2 * 4 * 600_000
-
-    scenario()
+    clerk = world.clerk(timeout=100.0)
+    for key in (b"\x01", other_key):
+        await clerk.put(key, "small")
+    gid = (await world.config()).lookup(b"\x01").gid
+    leader, sent = await world.leader(gid), world.network.sent["bytes"]
+    if "group" in narrow:
+        await narrow_links(world, gid)
+        # A leader that gave way would make the clerk resend too (`tests/cluster/test_slow_parts.py`).
+        leader.raft.node.pace.options = PaceOptions(only_if_hung=True)
+    if "clerk" in narrow:
+        world.network.bytes_per_second["clerk-0:1", leader.address] = RATE
+    async with clerk.transaction() as tx:
+        tx.put(other_key, "new")
+        for number in range(4):
+            tx.put(b"\x01%d" % number, bytes(600_000))
+    assert world.network.sent["bytes"] - sent < 2 * 1.2 * 4 * 600_000
 
 
 def large_append(session: bytes, seq: int, byte: bytes) -> bytes:
@@ -78,18 +75,15 @@ def large_append(session: bytes, seq: int, byte: bytes) -> bytes:
     [(SESSION, (1, b"a"), b"a"), (SESSION, (2, b"b"), b"ab"), (frames.NO_SESSION, (1, b"a"), b"aa")],
     ids=["resent", "another write of that size", "equal writes without a session"],
 )
-def test_only_a_resent_frame_shares_the_result_of_another(
-    session: bytes, second: tuple[int, bytes], applied: bytes
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_only_a_resent_frame_shares_the_result_of_another(
+    world: World, *, session: bytes, second: tuple[int, bytes], applied: bytes
 ) -> None:
-    @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        clerk = world.clerk()
-        await clerk.put("k", "")
-        write = (await world.leader(1)).group.write
-        await asyncio.gather(write(large_append(session, 1, b"a")), write(large_append(session, *second)))
-        assert (await clerk.get("k"))[::LARGE_FRAME_BYTES] == applied
-
-    scenario()
+    clerk = world.clerk()
+    await clerk.put("k", "")
+    write = (await world.leader(1)).group.write
+    await asyncio.gather(write(large_append(session, 1, b"a")), write(large_append(session, *second)))
+    assert (await clerk.get("k"))[::LARGE_FRAME_BYTES] == applied
 
 
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)

@@ -98,17 +98,14 @@ async def hold_lock(clerk):
     ("call", "clerks"),
     cases([(increment, 10), (increment, 1), (increment_two_keys, 1), (hold_lock, 10), (hold_lock, 1)], fast=1),
 )
-def test_a_crowd_completes_half_of_the_peak_with_few_messages(call, clerks):
-    @in_one_group
-    async def scenario(world):
-        peak = await peak_rate(world, call)
-        async with Load(world, call, clerks) as load:
-            await asyncio.sleep(3)  # All first attempts run at once.
-            assert await load.lowest_rate(10) >= peak / 2
-            assert load.calls["kv.write"] <= (2.1 if call is hold_lock else 1.1) * load.completed
-            assert load.calls[turns.METHOD] + load.calls["kv.queue"] <= 5 * load.completed
-
-    scenario()
+@in_one_group
+async def test_a_crowd_completes_half_of_the_peak_with_few_messages(world, *, call, clerks):
+    peak = await peak_rate(world, call)
+    async with Load(world, call, clerks) as load:
+        await asyncio.sleep(3)  # All first attempts run at once.
+        assert await load.lowest_rate(10) >= peak / 2
+        assert load.calls["kv.write"] <= (2.1 if call is hold_lock else 1.1) * load.completed
+        assert load.calls[turns.METHOD] + load.calls["kv.queue"] <= 5 * load.completed
 
 
 @pytest.mark.costly
@@ -175,22 +172,19 @@ async def move_shard(world, load):
         fast=1,
     ),
 )
-def test_a_crowd_recovers_from_a_fault_and_no_caller_fails(fault, clerks):
-    @in_one_group
-    async def scenario(world):
-        if fault is move_shard:
-            await world.join(2)
-            await world.settle()
-        peak = await peak_rate(world, increment)
-        async with Load(world, increment, clerks) as load:
-            await asyncio.sleep(4)
-            await fault(world, load)
-            await asyncio.sleep(3)
-            rate = await load.lowest_rate(5)
-            world.host_of(load.clerks[0]).resume()
-            assert rate >= peak / 2
-
-    scenario()
+@in_one_group
+async def test_a_crowd_recovers_from_a_fault_and_no_caller_fails(world, *, fault, clerks):
+    if fault is move_shard:
+        await world.join(2)
+        await world.settle()
+    peak = await peak_rate(world, increment)
+    async with Load(world, increment, clerks) as load:
+        await asyncio.sleep(4)
+        await fault(world, load)
+        await asyncio.sleep(3)
+        rate = await load.lowest_rate(5)
+        world.host_of(load.clerks[0]).resume()
+        assert rate >= peak / 2
 
 
 @pytest.mark.costly
@@ -299,21 +293,18 @@ async def test_a_transaction_waits_between_two_attempts_so_that_its_calls_end_on
 
 
 @pytest.mark.parametrize("way", ["one attempt", "total deadline"])
-def test_a_transaction_that_cannot_wait_on_overtakes_the_line(way):
-    @in_one_group
-    async def scenario(world):
-        clerk = world.clerk(timeout=1.0)
-        ahead = await start_slow_crowd(clerk, 40)
-        began = world_time()
-        if way == "one attempt":
-            await clerk.transactional(attempts=1)(count_up)()
-            assert 0.5 <= world_time() - began < 1.0
-        else:
-            assert await clerk.namespace("h").pop("ot") is not None
-            assert world_time() - began < 0.5  # The line is ordered by deadlines, and the others have none.
-        await asyncio.gather(*ahead)
-
-    scenario()
+@in_one_group
+async def test_a_transaction_that_cannot_wait_on_overtakes_the_line(world, *, way):
+    clerk = world.clerk(timeout=1.0)
+    ahead = await start_slow_crowd(clerk, 40)
+    began = world_time()
+    if way == "one attempt":
+        await clerk.transactional(attempts=1)(count_up)()
+        assert 0.5 <= world_time() - began < 1.0
+    else:
+        assert await clerk.namespace("h").pop("ot") is not None
+        assert world_time() - began < 0.5  # The line is ordered by deadlines, and the others have none.
+    await asyncio.gather(*ahead)
 
 
 @in_one_group

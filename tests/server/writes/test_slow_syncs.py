@@ -42,26 +42,25 @@ def set_syncs(processes: Iterable[Process], seconds: float) -> None:
     ("seconds", "where"),
     cases([(1, "all"), (1, "followers"), (0.1, "all"), (0.2, "followers"), (0.5, "all"), (3, "all")], fast=2),
 )
-def test_a_clerk_keeps_up_with_an_open_loop_when_syncs_become_slow(seconds: float, where: str) -> None:
-    @in_one_group
-    async def scenario(world: World) -> None:
-        leader, clerk, waits = await world.leader(1), world.clerk(timeout=10.0), list[float]()
-        await clerk.put("k", "v")
-        set_syncs((each for each in world.of(1) if where == "all" or each is not leader), seconds)
+@in_one_group
+async def test_a_clerk_keeps_up_with_an_open_loop_when_syncs_become_slow(
+    world: World, *, seconds: float, where: str
+) -> None:
+    leader, clerk, waits = await world.leader(1), world.clerk(timeout=10.0), list[float]()
+    await clerk.put("k", "v")
+    set_syncs((each for each in world.of(1) if where == "all" or each is not leader), seconds)
 
-        async def put(number: int) -> None:
-            began = world_time()
-            await clerk.put(b"%d" % number, b"v")
-            waits.append(world_time() - began)
+    async def put(number: int) -> None:
+        began = world_time()
+        await clerk.put(b"%d" % number, b"v")
+        waits.append(world_time() - began)
 
-        _, errors = await offer(put, 40 / seconds, 10 * seconds, Random(1))
-        assert not errors and len(waits) > 280 and max(waits[-100:]) < 3 * seconds
-        set_syncs(world.of(1), 0.001)
-        await asyncio.sleep(10)
-        writes = leader.group._writes
-        assert not writes._backlog.base_latency
-
-    scenario()
+    _, errors = await offer(put, 40 / seconds, 10 * seconds, Random(1))
+    assert not errors and len(waits) > 280 and max(waits[-100:]) < 3 * seconds
+    set_syncs(world.of(1), 0.001)
+    await asyncio.sleep(10)
+    writes = leader.group._writes
+    assert not writes._backlog.base_latency
 
 
 @pytest.mark.costly
@@ -145,23 +144,20 @@ async def test_grpc_callers_wait_for_about_two_syncs(world: World) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("bottleneck", ["processor", "links"])
-def test_a_queue_does_not_count_as_base_latency(bottleneck: str) -> None:
-    @in_one_group
-    async def scenario(world: World) -> None:
-        leader, clerk, seen = await world.leader(1), world.clerk(), list[float]()
-        if bottleneck == "processor":
-            work_slowly(leader, 30)
-        else:
-            world.network.narrow([each.address for each in world.of(1)], 10_000)
+@in_one_group
+async def test_a_queue_does_not_count_as_base_latency(world: World, *, bottleneck: str) -> None:
+    leader, clerk, seen = await world.leader(1), world.clerk(), list[float]()
+    if bottleneck == "processor":
+        work_slowly(leader, 30)
+    else:
+        world.network.narrow([each.address for each in world.of(1)], 10_000)
 
-        async def put(number: int) -> None:
-            await clerk.put(b"%d" % number, bytes(300))
-            seen.append(leader.group._writes._backlog.base_latency)
+    async def put(number: int) -> None:
+        await clerk.put(b"%d" % number, bytes(300))
+        seen.append(leader.group._writes._backlog.base_latency)
 
-        await offer(put, 60, 3.0, Random(1))
-        assert max(seen) < 0.15
-
-    scenario()
+    await offer(put, 60, 3.0, Random(1))
+    assert max(seen) < 0.15
 
 
 @pytest.mark.costly
@@ -169,33 +165,30 @@ def test_a_queue_does_not_count_as_base_latency(bottleneck: str) -> None:
     ("seconds", "times", "number_of_clerks", "timeout"),
     cases([(0.5, 3, 10, 10), (0.5, 3, 10, 3), (1, 3, 10, 10), (0.5, 3, 1, 10)], fast=2),
 )
-def test_a_sudden_overload_of_a_slow_group_keeps_its_goodput_its_leader_and_its_locks(
-    seconds: float, times: int, number_of_clerks: int, timeout: float
+@in_one_group
+async def test_a_sudden_overload_of_a_slow_group_keeps_its_goodput_its_leader_and_its_locks(
+    world: World, *, seconds: float, times: int, number_of_clerks: int, timeout: float
 ) -> None:
-    @in_one_group
-    async def scenario(world: World) -> None:
-        world.network.on_messages = lambda *_: None
-        clerks = [world.clerk(timeout=timeout) for _ in range(number_of_clerks)]
-        await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
-        term, capacity = (await world.leader(1)).raft.term, 1000
+    world.network.on_messages = lambda *_: None
+    clerks = [world.clerk(timeout=timeout) for _ in range(number_of_clerks)]
+    await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
+    term, capacity = (await world.leader(1)).raft.term, 1000
 
-        async def put(number: int) -> None:
-            await clerks[number % len(clerks)].put(b"%d" % number, b"v")
+    async def put(number: int) -> None:
+        await clerks[number % len(clerks)].put(b"%d" % number, b"v")
 
-        async with clerks[0].lock("lock", ttl=20 * seconds) as lock:
-            set_syncs(world.of(1), seconds)
-            for process in world.of(1):
-                work_slowly(process, capacity)
-            await offer(put, capacity / 5, 3, Random(1))
-            answered, errors = await offer(put, times * capacity, 20, Random(1))
-            assert min(mean(answered[2:10]), mean(answered[10:])) > capacity / 2, answered
-            base_latency = (await world.leader(1)).group._writes._backlog.base_latency
-            assert base_latency < 2.5 * seconds, "the load was mistaken for slower syncs"
-            assert errors["OutcomeUnknown"] < 0.02 * errors.total()
-            assert lock.held and max(process.raft.term for process in world.of(1)) == term
-            await asyncio.sleep(timeout + 1)
-
-    scenario()
+    async with clerks[0].lock("lock", ttl=20 * seconds) as lock:
+        set_syncs(world.of(1), seconds)
+        for process in world.of(1):
+            work_slowly(process, capacity)
+        await offer(put, capacity / 5, 3, Random(1))
+        answered, errors = await offer(put, times * capacity, 20, Random(1))
+        assert min(mean(answered[2:10]), mean(answered[10:])) > capacity / 2, answered
+        base_latency = (await world.leader(1)).group._writes._backlog.base_latency
+        assert base_latency < 2.5 * seconds, "the load was mistaken for slower syncs"
+        assert errors["OutcomeUnknown"] < 0.02 * errors.total()
+        assert lock.held and max(process.raft.term for process in world.of(1)) == term
+        await asyncio.sleep(timeout + 1)
 
 
 @pytest.mark.costly
@@ -219,28 +212,27 @@ async def test_a_slow_group_fails_no_call_at_two_thirds_of_its_capacity(world: W
 
 @pytest.mark.costly
 @pytest.mark.parametrize("earlier_seconds", [0.001, 0.3])
-def test_no_call_fails_below_the_capacity_when_the_followers_syncs_become_slower(earlier_seconds) -> None:
-    @in_one_group
-    async def scenario(world: World) -> None:
-        world.network.on_messages = lambda *_: None
-        clerks, capacity = [world.clerk(timeout=10.0) for _ in range(10)], 100
-        await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
-        leader = await world.leader(1)
-        followers = [each for each in world.of(1) if each is not leader]
-        for process in world.of(1):
-            work_slowly(process, capacity)
+@in_one_group
+async def test_no_call_fails_below_the_capacity_when_the_followers_syncs_become_slower(
+    world: World, *, earlier_seconds
+) -> None:
+    world.network.on_messages = lambda *_: None
+    clerks, capacity = [world.clerk(timeout=10.0) for _ in range(10)], 100
+    await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
+    leader = await world.leader(1)
+    followers = [each for each in world.of(1) if each is not leader]
+    for process in world.of(1):
+        work_slowly(process, capacity)
 
-        async def put(number: int) -> None:
-            await clerks[number % len(clerks)].put(b"%d" % number, b"v")
+    async def put(number: int) -> None:
+        await clerks[number % len(clerks)].put(b"%d" % number, b"v")
 
-        set_syncs(followers, earlier_seconds)
-        await offer(put, 0.6 * capacity, 3, Random(1))
-        set_syncs(followers, 1.0)
-        _, errors = await offer(put, 0.6 * capacity, 12, Random(1))
-        await asyncio.sleep(15)  # The last calls end, and the followers apply them.
-        assert not errors
-
-    scenario()
+    set_syncs(followers, earlier_seconds)
+    await offer(put, 0.6 * capacity, 3, Random(1))
+    set_syncs(followers, 1.0)
+    _, errors = await offer(put, 0.6 * capacity, 12, Random(1))
+    await asyncio.sleep(15)  # The last calls end, and the followers apply them.
+    assert not errors
 
 
 @pytest.mark.parametrize(
@@ -310,16 +302,15 @@ async def test_the_base_latency_lasts_while_admitted_writes_are_applied(world: W
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("size", "is_slow"), [(1000, True), (1_000_000, False)])
-def test_a_sync_counts_as_base_latency_unless_its_bytes_explain_it(size: int, is_slow: bool) -> None:
-    @in_one_group
-    async def scenario(world: World) -> None:
-        leader, clerk = await world.leader(1), world.clerk()
-        await clerk.put("k", "v")
-        set_syncs(world.of(1), 0.2)
-        await clerk.put("k", bytes(size))
-        assert bool(leader.group._writes._backlog.base_latency) == is_slow
-
-    scenario()
+@in_one_group
+async def test_a_sync_counts_as_base_latency_unless_its_bytes_explain_it(
+    world: World, *, size: int, is_slow: bool
+) -> None:
+    leader, clerk = await world.leader(1), world.clerk()
+    await clerk.put("k", "v")
+    set_syncs(world.of(1), 0.2)
+    await clerk.put("k", bytes(size))
+    assert bool(leader.group._writes._backlog.base_latency) == is_slow
 
 
 @pytest.mark.parametrize(

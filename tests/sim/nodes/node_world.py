@@ -29,6 +29,7 @@ from shardkv_ops.node.founding import CannotFound, found_cluster, recover_cluste
 from shardkv_ops.node.readiness import NodeReadiness
 from shardkv_ops.process.directory import recovered_members
 from shardkv_ops.process.directory.identity import CannotStart
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
@@ -531,23 +532,19 @@ class NodeWorld(World):
 def with_nodes(slots=(1, 1, 1), zones="", seed=0, controllers=3, **settings):
     """Turn an async scenario for a founded, idle cluster into a test. `zones` has a letter for each node."""
 
-    def decorate(scenario):
-        def test():
-            async def main():
-                world = NodeWorld(seed, Settings(**settings), len(slots))
-                for n, count in enumerate(slots):
-                    world.add_node(count, zones[n : n + 1])
-                try:
-                    await world.init(controllers=controllers)
-                    await world.rest()
-                    await scenario(world)
-                finally:
-                    await world.close()
+    def run_scenario(scenario):
+        async def main():
+            world = NodeWorld(seed, Settings(**settings), len(slots))
+            for n, count in enumerate(slots):
+                world.add_node(count, zones[n : n + 1])
+            try:
+                await world.init(controllers=controllers)
+                await world.rest()
+                await scenario(world)
+            finally:
+                await world.close()
 
-            with loop.logging_disabled():
-                loop.run(main(), 1000.0)
+        with loop.logging_disabled():
+            loop.run(main(), 1000.0)
 
-        test.__name__, test.__doc__ = scenario.__name__, scenario.__doc__
-        return test
-
-    return decorate
+    return run_with(run_scenario)

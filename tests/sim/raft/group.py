@@ -24,6 +24,7 @@ from shardkv.raft.protocol.messages import Entry, EntryKind, Envelope, SnapshotM
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.replica import Replica, ReplicaOptions, membership_of
+from tests.helpers.runners import run_with
 from tests.helpers.waiting import eventually
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.environment.disk import SimDisk
@@ -316,26 +317,22 @@ class RaftWorld:
 Scenario = Callable[[RaftWorld], Awaitable[None]]
 
 
-def in_world(count: int, **options: Any) -> Callable[[Scenario], Callable[[], None]]:
+def in_world(count: int, **options: Any) -> Callable[[Scenario], Callable[..., None]]:
     """Turn an async scenario for a `RaftWorld` into a test."""
 
-    def decorate(scenario: Scenario) -> Callable[[], None]:
-        def test() -> None:
-            from tests.sim.loop import run
+    def run_scenario(scenario: Scenario) -> None:
+        from tests.sim.loop import run
 
-            async def main() -> None:
-                world = RaftWorld(count, **options)
-                await world.start()
-                try:
-                    await scenario(world)
-                finally:
-                    await world.crash(list(world.replicas))
-                for replica in world.replicas.values():
-                    assert replica.node.fault is None
+        async def main() -> None:
+            world = RaftWorld(count, **options)
+            await world.start()
+            try:
+                await scenario(world)
+            finally:
+                await world.crash(list(world.replicas))
+            for replica in world.replicas.values():
+                assert replica.node.fault is None
 
-            run(main())
+        run(main())
 
-        test.__name__, test.__doc__ = scenario.__name__, scenario.__doc__
-        return test
-
-    return decorate
+    return run_with(run_scenario)

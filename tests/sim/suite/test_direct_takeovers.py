@@ -107,32 +107,31 @@ async def test_a_cancelled_attempt_does_not_acknowledge_that_of_another_thread(w
 
 @pytest.mark.parametrize("fault", ["a new leader", "a split", "a move"])
 @pytest.mark.parametrize("is_applied", [False, True])
-def test_a_batch_takes_effect_once_through_a_change_of_its_route(fault: str, is_applied: bool) -> None:
-    @in_world(controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        clerk = await direct_clerk(world)
-        attempt = clerk.direct.prepare_writes([(INCR, key, pack_delta(1)) for key in (b"a", b"z") * 2], 60.0)
-        assert attempt is not None and attempt.batch is not None
-        route, shard = start(clerk, attempt), (await world.config()).lookup(b"a")
-        if is_applied:
-            await send(route, attempt)
-        if fault == "a new leader":
-            await world.restart(await world.leader(shard.gid))
-        elif fault == "a split":
-            await world.split(shard.id, b"m", force=True)
-        else:
-            await world.move(shard.id, 3 - shard.gid)
-        await world.settle()
-        reply = None if is_applied else clerk.direct.take_other_results(attempt, await send(route, attempt))
-        if clerk.direct.finish(attempt, route, reply) is None:
-            await transfer_to_core(clerk, attempt, reply)
-            results = [attempt.batch.outcomes[at] for at in range(4)]
-        else:
-            results = attempt.direct_results()
-        assert results == [(Status.OK, count) for count in (b"1", b"1", b"2", b"2")]
-        assert [await clerk.incr(key) for key in "az"] == [3, 3]
-
-    scenario()
+@in_world(controllers=1, shards=1)
+async def test_a_batch_takes_effect_once_through_a_change_of_its_route(
+    world: World, *, fault: str, is_applied: bool
+) -> None:
+    clerk = await direct_clerk(world)
+    attempt = clerk.direct.prepare_writes([(INCR, key, pack_delta(1)) for key in (b"a", b"z") * 2], 60.0)
+    assert attempt is not None and attempt.batch is not None
+    route, shard = start(clerk, attempt), (await world.config()).lookup(b"a")
+    if is_applied:
+        await send(route, attempt)
+    if fault == "a new leader":
+        await world.restart(await world.leader(shard.gid))
+    elif fault == "a split":
+        await world.split(shard.id, b"m", force=True)
+    else:
+        await world.move(shard.id, 3 - shard.gid)
+    await world.settle()
+    reply = None if is_applied else clerk.direct.take_other_results(attempt, await send(route, attempt))
+    if clerk.direct.finish(attempt, route, reply) is None:
+        await transfer_to_core(clerk, attempt, reply)
+        results = [attempt.batch.outcomes[at] for at in range(4)]
+    else:
+        results = attempt.direct_results()
+    assert results == [(Status.OK, count) for count in (b"1", b"1", b"2", b"2")]
+    assert [await clerk.incr(key) for key in "az"] == [3, 3]
 
 
 @one_shard

@@ -104,24 +104,21 @@ async def test_a_fixed_number_of_groups_keeps_new_nodes_from_creating_one_at_the
 
 
 @pytest.mark.parametrize("fixed", cases([0, 2], fast=1))
-def test_a_lost_group_is_replaced_and_an_ordinary_leave_says_that_it_is_not(fixed):
-    @with_nodes(slots=(2, 2, 2))
-    async def scenario(world):
-        await world.admin(groups=fixed)
-        for replica in world.running(1):
-            world.lose_directory(world.node_of(replica), replica.replica)
-        world.invariants.forget(1)
-        await give_up(world, 1)
-        settings = world.table.settings
-        assert (settings.HasField("groups"), settings.groups) == (bool(fixed), fixed)
-        await world.rest(0.5)
-        assert sorted((await world.controller.query(None, 10)).groups) == [2, 3]
+@with_nodes(slots=(2, 2, 2))
+async def test_a_lost_group_is_replaced_and_an_ordinary_leave_says_that_it_is_not(world, *, fixed):
+    await world.admin(groups=fixed)
+    for replica in world.running(1):
+        world.lose_directory(world.node_of(replica), replica.replica)
+    world.invariants.forget(1)
+    await give_up(world, 1)
+    settings = world.table.settings
+    assert (settings.HasField("groups"), settings.groups) == (bool(fixed), fixed)
+    await world.rest(0.5)
+    assert sorted((await world.controller.query(None, 10)).groups) == [2, 3]
 
-        result = await Console(world).type("admin", "leave", "2")
-        assert f"fixed at 1: `shardkv admin node groups {fixed}`" in " ".join(result.stderr.split())
-        assert world.table.settings.groups == 1
-
-    scenario()
+    result = await Console(world).type("admin", "leave", "2")
+    assert f"fixed at 1: `shardkv admin node groups {fixed}`" in " ".join(result.stderr.split())
+    assert world.table.settings.groups == 1
 
 
 @with_nodes(slots=(2, 2, 2))
@@ -231,34 +228,31 @@ async def test_status_says_how_to_get_a_group_after_the_last_one_has_left(world)
 
 
 @pytest.mark.parametrize("has_left", [True, False])
-def test_the_loss_of_the_last_group_is_accepted_once_another_is_added_as_advised(has_left):
-    @with_nodes()
-    async def scenario(world):
-        command = Console(world).type
-        if has_left:
-            await world.leave(1, force=True)
-        for replica in world.running(1):
-            world.lose_directory(world.node_of(replica), replica.replica)
-        world.invariants.forget(1)
-        await asyncio.sleep(START_SECONDS + 3)
-        status = (await command("status")).stdout
-        assert "once you have added another group" in status
-        assert ("add a group, and then run `shardkv admin leave 1" in status) == has_left
-        refused = await command("admin", "leave", "1", "--data-is-lost", "--yes")
-        assert refused.exit_code and world.running(1)
-        assert "shardkv admin node groups" in refused.stderr and "--force" not in refused.stderr
+@with_nodes()
+async def test_the_loss_of_the_last_group_is_accepted_once_another_is_added_as_advised(world, *, has_left):
+    command = Console(world).type
+    if has_left:
+        await world.leave(1, force=True)
+    for replica in world.running(1):
+        world.lose_directory(world.node_of(replica), replica.replica)
+    world.invariants.forget(1)
+    await asyncio.sleep(START_SECONDS + 3)
+    status = (await command("status")).stdout
+    assert "once you have added another group" in status
+    assert ("add a group, and then run `shardkv admin leave 1" in status) == has_left
+    refused = await command("admin", "leave", "1", "--data-is-lost", "--yes")
+    assert refused.exit_code and world.running(1)
+    assert "shardkv admin node groups" in refused.stderr and "--force" not in refused.stderr
 
-        await world.admin(groups=1 if has_left else 2)
-        while 2 not in (await world.config()).groups:
-            await asyncio.sleep(1)
-        await asyncio.sleep(5)
-        status = (await command("status")).stdout
-        assert "leave 1 --data-is-lost" in status
-        assert "added another group" not in status and "add a group" not in status
-        done = await command("admin", "leave", "1", "--data-is-lost", "--yes")
-        assert not done.exit_code and "is LOST" in done.stdout, done.output
-
-    scenario()
+    await world.admin(groups=1 if has_left else 2)
+    while 2 not in (await world.config()).groups:
+        await asyncio.sleep(1)
+    await asyncio.sleep(5)
+    status = (await command("status")).stdout
+    assert "leave 1 --data-is-lost" in status
+    assert "added another group" not in status and "add a group" not in status
+    done = await command("admin", "leave", "1", "--data-is-lost", "--yes")
+    assert not done.exit_code and "is LOST" in done.stdout, done.output
 
 
 @with_nodes(slots=(2, 2, 2))

@@ -108,32 +108,29 @@ async def test_a_late_mount_makes_the_node_ready_without_a_command(world):
 
 
 @pytest.mark.parametrize("gid", cases([1, CONTROLLER], fast=1))
-def test_a_restarted_replica_must_catch_up_but_may_lag_afterwards(gid):
-    @with_nodes()
-    async def scenario(world):
-        async def commit_without(process):
-            process.disk.faults.sync_seconds = (3.0, 3.0)
-            await (write(world, 3) if gid else world.admin(pause=not world.table.settings.is_paused))
+@with_nodes()
+async def test_a_restarted_replica_must_catch_up_but_may_lag_afterwards(world, *, gid):
+    async def commit_without(process):
+        process.disk.faults.sync_seconds = (3.0, 3.0)
+        await (write(world, 3) if gid else world.admin(pause=not world.table.settings.is_paused))
 
-        await until_ready(world)
-        follower = follower_of(world, gid)
-        node, usual = world.node_of(follower), follower.disk.faults.sync_seconds
-        await commit_without(follower)
-        await asyncio.sleep(1.5)
-        other = next(each for each in world.nodes if each is not node)
-        assert not await world.can_stop(other.address)
-        assert not await world.why_unready(node)
+    await until_ready(world)
+    follower = follower_of(world, gid)
+    node, usual = world.node_of(follower), follower.disk.faults.sync_seconds
+    await commit_without(follower)
+    await asyncio.sleep(1.5)
+    other = next(each for each in world.nodes if each is not node)
+    assert not await world.can_stop(other.address)
+    assert not await world.why_unready(node)
 
-        follower.disk.faults.sync_seconds = usual
-        world.kill(follower)
-        assert "does not reply" in await world.why_unready(node)
-        await world.until(lambda: node.children[follower.replica].server is not None)
-        await commit_without(follower)
-        await until_unready(world, node, "catching up")
-        follower.disk.faults.sync_seconds = usual
-        await until_ready(world)
-
-    scenario()
+    follower.disk.faults.sync_seconds = usual
+    world.kill(follower)
+    assert "does not reply" in await world.why_unready(node)
+    await world.until(lambda: node.children[follower.replica].server is not None)
+    await commit_without(follower)
+    await until_unready(world, node, "catching up")
+    follower.disk.faults.sync_seconds = usual
+    await until_ready(world)
 
 
 @with_nodes()
@@ -227,24 +224,21 @@ async def test_an_emptied_spare_is_ready_at_once(world):
 
 
 @pytest.mark.parametrize("gid", cases([1, CONTROLLER], fast=1))
-def test_after_a_recovery_not_all_nodes_are_ready_until_the_group_has_three_voters(gid):
-    @with_nodes()
-    async def scenario(world):
-        survivor = world.running(gid)[0]
-        for node in world.nodes:
-            world.crash_node(node)
-        await world.force_single_voter(survivor)
-        for node in world.nodes:
-            world.start_node(node)
-        async with all_ready_means_whole(world):
-            if gid == CONTROLLER:
-                await until_unready(world, world.node_of(survivor), "rebuild-map")
-                await asyncio.sleep(3)
-                await world.rebuild_map()
-                await asyncio.sleep(3)
-                await world.resume()
-
-    scenario()
+@with_nodes()
+async def test_after_a_recovery_not_all_nodes_are_ready_until_the_group_has_three_voters(world, *, gid):
+    survivor = world.running(gid)[0]
+    for node in world.nodes:
+        world.crash_node(node)
+    await world.force_single_voter(survivor)
+    for node in world.nodes:
+        world.start_node(node)
+    async with all_ready_means_whole(world):
+        if gid == CONTROLLER:
+            await until_unready(world, world.node_of(survivor), "rebuild-map")
+            await asyncio.sleep(3)
+            await world.rebuild_map()
+            await asyncio.sleep(3)
+            await world.resume()
 
 
 @with_nodes()

@@ -27,8 +27,8 @@ from shardkv_ops.process.directory.identity import CannotStart
 from tests.cluster.sharded_data import all_there, fill
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases
-from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.faults.lost_data import give_up
 from tests.sim.nodes.history import History
 from tests.sim.nodes.node_world import OTHER_FOUNDING, REPLACE_AFTER, NodeWorld, with_nodes
@@ -56,73 +56,70 @@ def test_random_histories_with_faults_of_machines_keep_them_too(names):
 
 
 @pytest.mark.parametrize("operation", ["wipe", "lose_mount"])
-def test_the_last_founder_returns_without_its_disk_if_the_operator_names_the_current_nodes(operation):
-    @with_nodes()
-    async def scenario(world):
-        last, *others = world.nodes
-        for node in others:
-            world.lose_node(node)
-            world.add_node()
-            await world.rest()
-        history = History(world, None, Random(0))
-        history.has_faults = False
-        with (
-            mock.patch.object(history, "_victim", return_value=last),
-            mock.patch.object(history.rng, "random", return_value=0.9),  # The disk does not return.
-        ):
-            await getattr(history, operation)()
+@with_nodes()
+async def test_the_last_founder_returns_without_its_disk_if_the_operator_names_the_current_nodes(
+    world, *, operation
+):
+    last, *others = world.nodes
+    for node in others:
+        world.lose_node(node)
+        world.add_node()
         await world.rest()
-
-    scenario()
+    history = History(world, None, Random(0))
+    history.has_faults = False
+    with (
+        mock.patch.object(history, "_victim", return_value=last),
+        mock.patch.object(history.rng, "random", return_value=0.9),  # The disk does not return.
+    ):
+        await getattr(history, operation)()
+    await world.rest()
 
 
 # ---- Founding
 
 
-def test_a_cluster_is_founded_once_with_its_admin_and_only_if_all_nodes_reply():
-    async def scenario():
-        world = NodeWorld()
-        dialer, rng, first = world._dialer, Random(0), world.join_addresses[:1]
-        nodes = [world.add_node(), world.add_node()]
-        await asyncio.sleep(0.1)
-        with pytest.raises(founding.NodeUnreachable, match="n3:7400"):
-            await found_cluster(dialer, first, CLUSTER, rng)
-        nodes.append(world.add_node())
-        await asyncio.sleep(0.1)
-        for options, text in (({"controllers": 5}, "at least 5 nodes"), ({"admin": "a:b"}, "colon")):
-            with pytest.raises(CannotFound, match=text):
-                await found_cluster(dialer, first, CLUSTER, rng, **options)
-        assert not any(node.agent.cluster for node in nodes)
+@in_virtual_time
+async def test_a_cluster_is_founded_once_with_its_admin_and_only_if_all_nodes_reply():
+    world = NodeWorld()
+    dialer, rng, first = world._dialer, Random(0), world.join_addresses[:1]
+    nodes = [world.add_node(), world.add_node()]
+    await asyncio.sleep(0.1)
+    with pytest.raises(founding.NodeUnreachable, match="n3:7400"):
+        await found_cluster(dialer, first, CLUSTER, rng)
+    nodes.append(world.add_node())
+    await asyncio.sleep(0.1)
+    for options, text in (({"controllers": 5}, "at least 5 nodes"), ({"admin": "a:b"}, "colon")):
+        with pytest.raises(CannotFound, match=text):
+            await found_cluster(dialer, first, CLUSTER, rng, **options)
+    assert not any(node.agent.cluster for node in nodes)
 
-        call, verifier = dialer.call, Verifier.of("token")
+    call, verifier = dialer.call, Verifier.of("token")
 
-        async def fail_at_the_last_node(address, method, payload, timeout):
-            if address == "n3:7400" and payload:
-                raise Unreachable(address)
-            return await call(address, method, payload, timeout)
+    async def fail_at_the_last_node(address, method, payload, timeout):
+        if address == "n3:7400" and payload:
+            raise Unreachable(address)
+        return await call(address, method, payload, timeout)
 
-        with mock.patch.object(dialer, "call", fail_at_the_last_node), pytest.raises(CannotFound):
-            await found_cluster(dialer, first, CLUSTER, rng, "root", verifier.encode)
-        await asyncio.sleep(2)
-        assert not world.processes, "a controller has started before all nodes had the founding"
-        record, is_new = await found_cluster(dialer, first, CLUSTER, rng, "other", pytest.fail)
-        assert not is_new and record.admin == "root"
-        await world.rest(0.5)
-        assert await found_cluster(dialer, first, CLUSTER, rng) == (record, False)
-        machine = (await world.leader(CONTROLLER)).controller.machine
-        assert machine.accounts.enabled and machine.accounts.users["root"].verifier == verifier
-        assert (machine.level, machine.auto.mode) == (LEVEL, "on")
-        with pytest.raises(CannotFound, match="still has or reaches a controller"):
-            await recover_cluster(dialer, world.join_addresses)
+    with mock.patch.object(dialer, "call", fail_at_the_last_node), pytest.raises(CannotFound):
+        await found_cluster(dialer, first, CLUSTER, rng, "root", verifier.encode)
+    await asyncio.sleep(2)
+    assert not world.processes, "a controller has started before all nodes had the founding"
+    record, is_new = await found_cluster(dialer, first, CLUSTER, rng, "other", pytest.fail)
+    assert not is_new and record.admin == "root"
+    await world.rest(0.5)
+    assert await found_cluster(dialer, first, CLUSTER, rng) == (record, False)
+    machine = (await world.leader(CONTROLLER)).controller.machine
+    assert machine.accounts.enabled and machine.accounts.users["root"].verifier == verifier
+    assert (machine.level, machine.auto.mode) == (LEVEL, "on")
+    with pytest.raises(CannotFound, match="still has or reaches a controller"):
+        await recover_cluster(dialer, world.join_addresses)
 
-        for node in nodes[1:]:
-            world.wipe_node(node)
-        await asyncio.sleep(4)
-        with pytest.raises(CannotFound, match="n1:7400 already belongs to a cluster"):
-            await found_cluster(dialer, first, CLUSTER, rng)
-        await world.close()
-
-    loop.run(scenario())
+    for node in nodes[1:]:
+        world.wipe_node(node)
+    await asyncio.sleep(4)
+    with pytest.raises(CannotFound, match="n1:7400 already belongs to a cluster"):
+        await found_cluster(dialer, first, CLUSTER, rng)
+    await world.close()
 
 
 @in_world(groups=())
@@ -158,22 +155,19 @@ async def test_copies_of_a_machine_image_are_different_nodes(world):
 
 
 @pytest.mark.parametrize("number", cases([4, 99], fast=1))
-def test_a_group_of_another_cluster_at_a_reused_address_is_not_mistaken_for_ours(number):
-    @with_nodes()
-    async def scenario(world):
-        report = pb.GroupReport(gid=1, replica=number, incarnation=1)
-        for each in (number, 5, 6):
-            address = world.table.replicas.get(each, pb.Assignment(address="n1:7404")).address
-            report.members.add(replica=each, address=address, incarnation=1, is_voter=True)
-        dialer = dialer_double(mock.AsyncMock(return_value=ok_reply(report.SerializeToString())))
-        assert await fetch_report(dialer, world.table, 1, ["n1:7404"], 1) is None
-        # The table does not know a leader that an operator has added, but it knows the other members.
-        addresses = [each.address for each in world.running(1)]
-        own = await fetch_report(world._dialer, world.table, 1, addresses, 1)
-        others = {each: replica for each, replica in world.table.replicas.items() if each != own.replica}
-        assert await fetch_report(world._dialer, replace(world.table, replicas=others), 1, addresses, 1)
-
-    scenario()
+@with_nodes()
+async def test_a_group_of_another_cluster_at_a_reused_address_is_not_mistaken_for_ours(world, *, number):
+    report = pb.GroupReport(gid=1, replica=number, incarnation=1)
+    for each in (number, 5, 6):
+        address = world.table.replicas.get(each, pb.Assignment(address="n1:7404")).address
+        report.members.add(replica=each, address=address, incarnation=1, is_voter=True)
+    dialer = dialer_double(mock.AsyncMock(return_value=ok_reply(report.SerializeToString())))
+    assert await fetch_report(dialer, world.table, 1, ["n1:7404"], 1) is None
+    # The table does not know a leader that an operator has added, but it knows the other members.
+    addresses = [each.address for each in world.running(1)]
+    own = await fetch_report(world._dialer, world.table, 1, addresses, 1)
+    others = {each: replica for each, replica in world.table.replicas.items() if each != own.replica}
+    assert await fetch_report(world._dialer, replace(world.table, replicas=others), 1, addresses, 1)
 
 
 # ---- Growing, shrinking and repairing
@@ -507,64 +501,60 @@ async def test_data_survives_the_loss_of_the_controllers(world):
 
 
 @pytest.mark.parametrize("gid", cases([CONTROLLER, 1], fast=1))
-def test_after_recover_only_an_operator_deletes(gid):
-    @with_nodes()
-    async def scenario(world):
-        values = await fill(world)
-        survivor, *abandoned = world.running(gid)
-        for node in world.nodes:
-            world.crash_node(node)
-        await world.force_single_voter(survivor)
-        world.start_node(world.node_of(survivor))
-        await asyncio.sleep(2)
-        for node in world.nodes:
-            world.start_node(node)
-        if gid == CONTROLLER:
-            await world.until(lambda: world.table.is_recovering)
-            assert "rebuild-map" in await refusal(world, pause=False)
-            await asyncio.sleep(3)
-            await world.rebuild_map()
-            await world.resume()
-        await world.rest()
-        assert all(world.table.replicas[each.replica].state == State.KEPT for each in abandoned)
-        assert not world.rules.deletions
-        await all_there(world, values)
-
-    scenario()
+@with_nodes()
+async def test_after_recover_only_an_operator_deletes(world, *, gid):
+    values = await fill(world)
+    survivor, *abandoned = world.running(gid)
+    for node in world.nodes:
+        world.crash_node(node)
+    await world.force_single_voter(survivor)
+    world.start_node(world.node_of(survivor))
+    await asyncio.sleep(2)
+    for node in world.nodes:
+        world.start_node(node)
+    if gid == CONTROLLER:
+        await world.until(lambda: world.table.is_recovering)
+        assert "rebuild-map" in await refusal(world, pause=False)
+        await asyncio.sleep(3)
+        await world.rebuild_map()
+        await world.resume()
+    await world.rest()
+    assert all(world.table.replicas[each.replica].state == State.KEPT for each in abandoned)
+    assert not world.rules.deletions
+    await all_there(world, values)
 
 
 @pytest.mark.parametrize(
     ("is_forced", "is_back_for_rebuild"), cases([(False, False), (True, False), (False, True)], fast=1)
 )
-def test_a_group_stays_retired_on_a_node_that_has_missed_its_end_and_a_recovery(is_forced, is_back_for_rebuild):
-    @with_nodes(slots=(2, 2, 2))
-    async def scenario(world):
-        first, second, away = world.nodes
-        controllers = {world.node_of(each): each for each in world.running(CONTROLLER)}
-        (leftover,) = (each for each in world.running(2) if world.node_of(each) is away)
-        world.crash_node(away)
-        await world.leave(2, force=is_forced)
-        await world.until(lambda: not world.running(2))
-        await asyncio.sleep(2)
+@with_nodes(slots=(2, 2, 2))
+async def test_a_group_stays_retired_on_a_node_that_has_missed_its_end_and_a_recovery(
+    world, *, is_forced, is_back_for_rebuild
+):
+    first, second, away = world.nodes
+    controllers = {world.node_of(each): each for each in world.running(CONTROLLER)}
+    (leftover,) = (each for each in world.running(2) if world.node_of(each) is away)
+    world.crash_node(away)
+    await world.leave(2, force=is_forced)
+    await world.until(lambda: not world.running(2))
+    await asyncio.sleep(2)
 
-        world.crash_node(first, power=False)
-        world.lose_directory(second, controllers[second].replica)
-        await world.force_single_voter(controllers[first])
-        world.start_node(first)
-        await world.until(lambda: world.table.is_recovering)
-        if is_back_for_rebuild:
-            world.start_node(away)
-        await asyncio.sleep(3)
-        await world.rebuild_map()
-        await world.resume()
-
+    world.crash_node(first, power=False)
+    world.lose_directory(second, controllers[second].replica)
+    await world.force_single_voter(controllers[first])
+    world.start_node(first)
+    await world.until(lambda: world.table.is_recovering)
+    if is_back_for_rebuild:
         world.start_node(away)
-        await world.rest()
-        assert world.table.replicas[leftover.replica].state == State.KEPT
-        assert leftover.replica in away.directories and leftover.address not in world.processes
-        assert await world.can_stop(away.address)
+    await asyncio.sleep(3)
+    await world.rebuild_map()
+    await world.resume()
 
-    scenario()
+    world.start_node(away)
+    await world.rest()
+    assert world.table.replicas[leftover.replica].state == State.KEPT
+    assert leftover.replica in away.directories and leftover.address not in world.processes
+    assert await world.can_stop(away.address)
 
 
 @with_nodes(slots=(2, 2, 2))

@@ -70,28 +70,25 @@ def test_exactly_one_pop_gets_the_value_through_faults(seed: int) -> None:
 
 
 @pytest.mark.parametrize("clerk_count", [1, 10])
-def test_a_hundred_callers_of_one_key_all_succeed(clerk_count: int) -> None:
-    @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
-    async def scenario(world: World) -> None:
-        clerks = [world.clerk(DEFAULT_TIMEOUT) for _ in range(clerk_count)]
-        callers = clerks * (CALLERS // clerk_count)
-        await clerks[0].put(KEY, "old", ttl=60)
-        await asyncio.gather(*(clerk.put(KEY, "new", keep_ttl=True) for clerk in callers))
-        assert await clerks[0].ttl(KEY) < 60
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_a_hundred_callers_of_one_key_all_succeed(world: World, *, clerk_count: int) -> None:
+    clerks = [world.clerk(DEFAULT_TIMEOUT) for _ in range(clerk_count)]
+    callers = clerks * (CALLERS // clerk_count)
+    await clerks[0].put(KEY, "old", ttl=60)
+    await asyncio.gather(*(clerk.put(KEY, "new", keep_ttl=True) for clerk in callers))
+    assert await clerks[0].ttl(KEY) < 60
 
-        results = await asyncio.gather(*(clerk.pop(KEY) for clerk in callers))
-        assert [result for result in results if result is not None] == [b"new"]
+    results = await asyncio.gather(*(clerk.pop(KEY) for clerk in callers))
+    assert [result for result in results if result is not None] == [b"new"]
 
-        async def count_and_collect(clerk) -> int:
-            collected = 0
-            for _ in range(3):
-                await clerk.incr(KEY)
-                collected += int(await clerk.pop(KEY, b"0"))
-            return collected
+    async def count_and_collect(clerk) -> int:
+        collected = 0
+        for _ in range(3):
+            await clerk.incr(KEY)
+            collected += int(await clerk.pop(KEY, b"0"))
+        return collected
 
-        assert sum(await asyncio.gather(*map(count_and_collect, callers))) == 3 * CALLERS
-
-    scenario()
+    assert sum(await asyncio.gather(*map(count_and_collect, callers))) == 3 * CALLERS
 
 
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)

@@ -45,25 +45,22 @@ def test_a_few_seeds_strike_during_every_held_state() -> None:
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
-def test_a_member_change_of_an_isolated_leader_is_lost_or_undone(is_lost: bool) -> None:
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world: World) -> None:
-        faults = RacingFaults(world, Random(0), keys=[], kill_a_clerk=None)
-        for _ in range(4):  # These changes include an addition and a removal.
-            leader = await world.leader(1)
-            before = leader.raft.membership
-            strike = asyncio.create_task(faults._lose_a_member_change(leader))
-            while leader.raft.membership == before:
-                await asyncio.sleep(0.001)
-            if not is_lost:
-                world.network.heal()
-            await strike
-            await world.converge(30)
-            for process in world.of(1):
-                members = process.raft.membership
-                assert members.voters == before.voters and not members.learners
-
-    scenario()
+@in_world(groups=(1,), controllers=1)
+async def test_a_member_change_of_an_isolated_leader_is_lost_or_undone(world: World, *, is_lost: bool) -> None:
+    faults = RacingFaults(world, Random(0), keys=[], kill_a_clerk=None)
+    for _ in range(4):  # These changes include an addition and a removal.
+        leader = await world.leader(1)
+        before = leader.raft.membership
+        strike = asyncio.create_task(faults._lose_a_member_change(leader))
+        while leader.raft.membership == before:
+            await asyncio.sleep(0.001)
+        if not is_lost:
+            world.network.heal()
+        await strike
+        await world.converge(30)
+        for process in world.of(1):
+            members = process.raft.membership
+            assert members.voters == before.voters and not members.learners
 
 
 def test_parked_calls_end_in_time_and_mislead_no_caller() -> None:

@@ -17,6 +17,7 @@ from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import FLOOR, LEVEL
 from tests.cluster.sharded_data import all_there, fill
 from tests.helpers.cases import cases
+from tests.helpers.runners import run_with
 from tests.sim.nodes import node_world
 from tests.sim.nodes.node_world import OPTIONS, REPLACE_AFTER, with_nodes
 from tests.sim.processes import CONTROLLER
@@ -105,59 +106,53 @@ async def test_a_new_group_waits_for_its_third_voter_and_joins_when_the_firewall
 
 
 @pytest.mark.parametrize("slots", cases([1, 3], fast=1))
-def test_the_cluster_grows_on_the_other_nodes(slots):
-    async def scenario(world):
-        closed, *_ = await add_nodes(world, *[slots] * 4)
-        world.close_ports(closed, only_replicas=True)
-        await world.resume()
-        await world.until(lambda: joined(world) == 1 + slots)
-        assert not on(world, closed) and "n4:7400 does not reply" in await said(world)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_the_cluster_grows_on_the_other_nodes(world, *, slots):
+    closed, *_ = await add_nodes(world, *[slots] * 4)
+    world.close_ports(closed, only_replicas=True)
+    await world.resume()
+    await world.until(lambda: joined(world) == 1 + slots)
+    assert not on(world, closed) and "n4:7400 does not reply" in await said(world)
 
 
 @pytest.mark.parametrize("fault", cases(["firewall", "taken ports", "one-way partition"], fast=1))
-def test_a_decommission_passes_over_a_node_whose_replicas_do_not_work(fault):
-    async def scenario(world):
-        await world.admin(groups=1)
-        bad, good = await add_nodes(world, 4, 1)
-        source = next(node for node in world.nodes if node is not world.node_of(leader(world, CONTROLLER)))
-        if fault == "firewall":
-            world.close_ports(bad, only_replicas=True)
-        elif fault == "taken ports":
-            bad.broken.update(range(100))
-        else:
-            others = [node for node in world.nodes[:3] if node is not world.node_of(leader(world, CONTROLLER))]
-            world.block(others, [bad])
-        await decommission(world, source)
-        await removal(world, source)
-        if fault == "firewall":
-            assert len(on(world, good)) == 2
-            world.kill(leader(world, CONTROLLER))
-            await asyncio.sleep(2 * START)
-            assert len(bad.directories) == 2 and "n4:7400 does not reply" in await said(world)
-            world.open_ports(bad)
-            await world.until(lambda: not any(each.is_probe for each in kept(world)))
-            await world.rest()
-            assert "does not reply" not in await said(world)
-        assert len(bad.directories) <= 4
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_decommission_passes_over_a_node_whose_replicas_do_not_work(world, *, fault):
+    await world.admin(groups=1)
+    bad, good = await add_nodes(world, 4, 1)
+    source = next(node for node in world.nodes if node is not world.node_of(leader(world, CONTROLLER)))
+    if fault == "firewall":
+        world.close_ports(bad, only_replicas=True)
+    elif fault == "taken ports":
+        bad.broken.update(range(100))
+    else:
+        others = [node for node in world.nodes[:3] if node is not world.node_of(leader(world, CONTROLLER))]
+        world.block(others, [bad])
+    await decommission(world, source)
+    await removal(world, source)
+    if fault == "firewall":
+        assert len(on(world, good)) == 2
+        world.kill(leader(world, CONTROLLER))
+        await asyncio.sleep(2 * START)
+        assert len(bad.directories) == 2 and "n4:7400 does not reply" in await said(world)
+        world.open_ports(bad)
+        await world.until(lambda: not any(each.is_probe for each in kept(world)))
+        await world.rest()
+        assert "does not reply" not in await said(world)
+    assert len(bad.directories) <= 4
 
 
 # ---- Replicas that cannot follow
 
 
 @pytest.mark.parametrize("rejects_writes", cases([True, False], fast=1))
-def test_idle_leaders_on_a_full_disk_are_replaced_and_deleted(rejects_writes):
-    async def scenario(world):
-        full, spare = world.node_of(leader(world, 1)), world.add_node()
-        world.fill_disk(full, rejects_writes=rejects_writes)
-        await asyncio.sleep(REPLACE_AFTER - 1)
-        assert not spare.directories
-        await world.until(lambda: len(on(world, spare)) == 2 and not full.directories)
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_idle_leaders_on_a_full_disk_are_replaced_and_deleted(world, *, rejects_writes):
+    full, spare = world.node_of(leader(world, 1)), world.add_node()
+    world.fill_disk(full, rejects_writes=rejects_writes)
+    await asyncio.sleep(REPLACE_AFTER - 1)
+    assert not spare.directories
+    await world.until(lambda: len(on(world, spare)) == 2 and not full.directories)
 
 
 @pytest.mark.parametrize("low_disks", cases([2, 3], fast=1))
@@ -211,21 +206,19 @@ async def test_a_replica_on_a_hanging_disk_is_replaced(world):
 
 
 @pytest.mark.parametrize("has_alternative", cases([False, True], fast=2))
-def test_a_replica_that_is_too_old_is_not_added(has_alternative):
-    async def scenario(world):
-        await world.admin(groups=1)
-        (old,) = await add_nodes(world, 4, level=LEVEL - 1, start_seconds=1.0)
-        await add_nodes(world, *[1] * has_alternative)
-        await decommission(world, world.nodes[0])
-        if not has_alternative:
-            await asyncio.sleep(2 * START)
-            assert f"its version does not know level {LEVEL}" in await said(world)
-            assert len(leader(world, 1).raft.core.membership.members()) == 3 and not kept(world)
-            world.upgrade_node(old)
-        await removal(world, world.nodes[0])
-        assert len(on(world, old)) == 2 - has_alternative, "the controllers have levels of their own"
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_replica_that_is_too_old_is_not_added(world, *, has_alternative):
+    await world.admin(groups=1)
+    (old,) = await add_nodes(world, 4, level=LEVEL - 1, start_seconds=1.0)
+    await add_nodes(world, *[1] * has_alternative)
+    await decommission(world, world.nodes[0])
+    if not has_alternative:
+        await asyncio.sleep(2 * START)
+        assert f"its version does not know level {LEVEL}" in await said(world)
+        assert len(leader(world, 1).raft.core.membership.members()) == 3 and not kept(world)
+        world.upgrade_node(old)
+    await removal(world, world.nodes[0])
+    assert len(on(world, old)) == 2 - has_alternative, "the controllers have levels of their own"
 
 
 @with_nodes()
@@ -285,16 +278,14 @@ async def test_a_group_on_old_and_new_nodes_begins_at_the_level_that_all_know(wo
 
 
 @pytest.mark.parametrize("has_alternative", cases([False, True], fast=1))
-def test_a_new_group_that_starts_slowly_is_given_up_only_for_an_alternative(has_alternative):
-    async def scenario(world):
-        await add_nodes(world, 1, 1, 1, start_seconds=1.5 * START)
-        if has_alternative:
-            await world.admin(groups=2)  # The fast nodes may be overcommitted.
-        await world.resume()
-        await world.until(lambda: joined(world) == 2)
-        assert [each.is_probe for each in kept(world)] == [True] * 3 * has_alternative
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_new_group_that_starts_slowly_is_given_up_only_for_an_alternative(world, *, has_alternative):
+    await add_nodes(world, 1, 1, 1, start_seconds=1.5 * START)
+    if has_alternative:
+        await world.admin(groups=2)  # The fast nodes may be overcommitted.
+    await world.resume()
+    await world.until(lambda: joined(world) == 2)
+    assert [each.is_probe for each in kept(world)] == [True] * 3 * has_alternative
 
 
 def test_only_the_first_reply_of_a_new_replica_restarts_its_timer():

@@ -36,6 +36,7 @@ from shardkv.wire.kv.frames import PREPARE, PUT, SETTLE, Status
 from shardkv.wire.kv.transactions import Body, ParticipantStatus, ResolveAction, fingerprint_of_pairs
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.helpers.cases import cases
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
 
 LEFT, RIGHT = Shard(1, b"", b"m", 1), Shard(2, b"m", b"", 2)
@@ -459,15 +460,12 @@ def test_the_outcome_of_a_transaction_and_the_prepares_of_the_next_one_share_a_f
 
 
 @pytest.mark.parametrize(("other", "count"), cases([("b", 2000), ("z", 700)], fast=1))
-def test_any_number_of_transactions_may_wait_for_the_same_keys(other: str, count: int) -> None:
+@in_virtual_time
+async def test_any_number_of_transactions_may_wait_for_the_same_keys(other: str, count: int) -> None:
     """Each one that ends releases the next ones. Doing that recursively would hit Python's recursion limit."""
-
-    async def scenario() -> None:
-        async with AsyncShardClerk(["c:1"], dialer=TwoGroups(), rng=Random(1)) as clerk:
-            waiting = [clerk.atomic().put("a", "1").put(other, "1").commit() for _ in range(count)]
-            assert all(await asyncio.gather(*waiting))
-
-    run(scenario())
+    async with AsyncShardClerk(["c:1"], dialer=TwoGroups(), rng=Random(1)) as clerk:
+        waiting = [clerk.atomic().put("a", "1").put(other, "1").commit() for _ in range(count)]
+        assert all(await asyncio.gather(*waiting))
 
 
 def test_a_closed_clerk_ends_transactions_that_waited_for_others() -> None:
@@ -533,19 +531,16 @@ class SilentGroups(TwoGroups):
         return await super().call(address, method, payload, timeout)
 
 
-def test_errors_name_what_a_transaction_waited_for() -> None:
+@in_virtual_time
+async def test_errors_name_what_a_transaction_waited_for() -> None:
     """A bare timeout message would send the reader looking for a fault in the network or at a server."""
-
-    async def scenario() -> None:
-        async with AsyncShardClerk(["c:1"], dialer=SilentGroups(), rng=Random(1), timeout=0.5) as clerk:
-            with pytest.raises(OutcomeUnknown):
-                await clerk.atomic().put("a", "1").put("z", "1").commit()
-            for later in (clerk.atomic().put("b", "2").put("z", "2").commit(), clerk.put("a", "2")):
-                with pytest.raises(DeadlineExceeded, match="an earlier write of this clerk has to end first"):
-                    await later
-            last = asyncio.ensure_future(clerk.atomic().put("c", "3").put("y", "3").commit())
-            await asyncio.sleep(0.1)
-        with pytest.raises(OutcomeUnknown, match="the clerk was closed before all groups had replied"):
-            await last
-
-    run(scenario())
+    async with AsyncShardClerk(["c:1"], dialer=SilentGroups(), rng=Random(1), timeout=0.5) as clerk:
+        with pytest.raises(OutcomeUnknown):
+            await clerk.atomic().put("a", "1").put("z", "1").commit()
+        for later in (clerk.atomic().put("b", "2").put("z", "2").commit(), clerk.put("a", "2")):
+            with pytest.raises(DeadlineExceeded, match="an earlier write of this clerk has to end first"):
+                await later
+        last = asyncio.ensure_future(clerk.atomic().put("c", "3").put("y", "3").commit())
+        await asyncio.sleep(0.1)
+    with pytest.raises(OutcomeUnknown, match="the clerk was closed before all groups had replied"):
+        await last

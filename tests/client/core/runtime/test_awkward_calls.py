@@ -19,6 +19,7 @@ from shardkv.client.txn.contention import ContentionLocks
 from tests.check.sources import ROOT
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import OneGroup
+from tests.helpers.runners import on_a_real_loop
 
 EXIT_SECONDS = 30
 
@@ -193,18 +194,16 @@ owner = Owner()
     assert expected in done.stderr and bool(expected) == bool(done.stderr)
 
 
-def test_a_clerk_with_the_callers_dialer_rejects_other_event_loops() -> None:
+@on_a_real_loop
+async def test_a_clerk_with_the_callers_dialer_rejects_other_event_loops() -> None:
     async def elsewhere(clerk: AsyncShardClerk) -> None:
         for call in (clerk.get("key"), clerk.put("key", "value"), clerk.read_atomic(["key"]), clerk.close()):
             with pytest.raises(RuntimeError, match="another event loop"):
                 await call
 
-    async def scenario() -> None:
-        async with AsyncShardClerk(["c:1"], dialer=OneGroup()) as clerk:
-            await asyncio.to_thread(asyncio.run, elsewhere(clerk))
-            assert await clerk.get("key") is None
-
-    asyncio.run(scenario())
+    async with AsyncShardClerk(["c:1"], dialer=OneGroup()) as clerk:
+        await asyncio.to_thread(asyncio.run, elsewhere(clerk))
+        assert await clerk.get("key") is None
 
 
 def test_a_clerk_with_the_callers_dialer_rejects_a_later_event_loop_of_its_thread() -> None:

@@ -20,6 +20,7 @@ from shardkv.wire.kv.snapshots import IDLE_SECONDS
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 from tests.client.one_group import OneGroup
+from tests.helpers.runners import on_a_real_loop
 from tests.sim.faults.cancellations import cancel_as_they_start, cancel_clerk_tasks
 from tests.sim.loop import virtual_loop
 from tests.sim.soaks import lease_soak, queue_soak
@@ -263,13 +264,10 @@ KINDS = [
 @pytest.mark.costly
 @pytest.mark.parametrize("steps", [0, 1, 3])
 @pytest.mark.parametrize("kind", KINDS)
-def test_work_continues_after_its_task_is_cancelled(kind, steps: int) -> None:
-    @in_world(groups=[1], shards=1, controllers=1)
-    async def scenario(world: World) -> None:
-        await world.wait_for_levels()
-        await kind(world, steps)
-
-    scenario()
+@in_world(groups=[1], shards=1, controllers=1)
+async def test_work_continues_after_its_task_is_cancelled(world: World, *, kind, steps: int) -> None:
+    await world.wait_for_levels()
+    await kind(world, steps)
 
 
 @pytest.mark.costly
@@ -309,24 +307,23 @@ async def test_a_page_is_read_again_if_reading_ahead_was_cancelled(world: World)
 
 @pytest.mark.costly
 @pytest.mark.parametrize("steps", [0, 1, 3])
-def test_a_commit_whose_task_is_cancelled_reports_it_and_frees_its_keys(steps: int) -> None:
-    @in_world(shards=2, controllers=1)
-    async def scenario(world: World) -> None:
-        await world.wait_for_levels()
-        clerk, keys = world.clerk(), [b"\x01", b"\xfe"]
-        await clerk.put(keys[0], "old")
-        async with cancelling("_commit", steps, times=1):
-            with (
-                mock.patch.object(Coordinator, "_try_fast_path", return_value=False),  # That path has no task.
-                pytest.raises(DeadlineExceeded, match="the program has cancelled") as raised,
-            ):
-                await clerk.atomic().put(keys[0], "new").put(keys[1], "new").commit()
-        assert isinstance(raised.value, OutcomeUnknown) == (steps > 0)
-        values = [await clerk.get(key) for key in keys]
-        assert values == [b"old", None] or (steps > 0 and values == [b"new", b"new"])
-        await clerk.atomic().put(keys[0], "later").put(keys[1], "later").commit()
-
-    scenario()
+@in_world(shards=2, controllers=1)
+async def test_a_commit_whose_task_is_cancelled_reports_it_and_frees_its_keys(
+    world: World, *, steps: int
+) -> None:
+    await world.wait_for_levels()
+    clerk, keys = world.clerk(), [b"\x01", b"\xfe"]
+    await clerk.put(keys[0], "old")
+    async with cancelling("_commit", steps, times=1):
+        with (
+            mock.patch.object(Coordinator, "_try_fast_path", return_value=False),  # That path has no task.
+            pytest.raises(DeadlineExceeded, match="the program has cancelled") as raised,
+        ):
+            await clerk.atomic().put(keys[0], "new").put(keys[1], "new").commit()
+    assert isinstance(raised.value, OutcomeUnknown) == (steps > 0)
+    values = [await clerk.get(key) for key in keys]
+    assert values == [b"old", None] or (steps > 0 and values == [b"new", b"new"])
+    await clerk.atomic().put(keys[0], "later").put(keys[1], "later").commit()
 
 
 @pytest.mark.costly
@@ -380,19 +377,17 @@ def test_a_call_through_a_custom_dialer_is_answered_if_its_task_is_cancelled() -
 
 @pytest.mark.processes
 @pytest.mark.parametrize("steps", range(8))
-def test_a_cancelled_dial_is_repeated(steps: int, shardkv_cluster: ThrowawayCluster) -> None:
-    async def main() -> None:
-        dialer, address = TcpDialer(), shardkv_cluster.controllers[0]
-        dialer.is_connected(address)  # This dials.
-        for _ in range(steps):
-            await asyncio.sleep(0)
-        await cancel_other_tasks()
-        async with asyncio.timeout(30):
-            while not dialer.is_connected(address):
-                await asyncio.sleep(0.01)
-        await dialer.close()
-
-    asyncio.run(main())
+@on_a_real_loop
+async def test_a_cancelled_dial_is_repeated(steps: int, shardkv_cluster: ThrowawayCluster) -> None:
+    dialer, address = TcpDialer(), shardkv_cluster.controllers[0]
+    dialer.is_connected(address)  # This dials.
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    await cancel_other_tasks()
+    async with asyncio.timeout(30):
+        while not dialer.is_connected(address):
+            await asyncio.sleep(0.01)
+    await dialer.close()
 
 
 PROGRAM = """
@@ -492,19 +487,18 @@ async def read_slots(clerk, queue):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("call", [read_snapshot, end_jobs, list_history, learn_limits, read_slots])
-def test_a_call_succeeds_wherever_the_tasks_that_it_has_started_are_cancelled(call) -> None:
-    @in_world(shards=2, controllers=1, replicas=1)
-    async def scenario(world: World) -> None:
-        await world.wait_for_levels()
-        retention = pb.Retention(prefixes=[b""], minutes=60, max_bytes=1 << 30)
-        await world.controller.admin(pb.AdminRequest(retain=retention), 60)
-        await asyncio.sleep(5)
-        clerk, loop = world.clerk(), asyncio.get_running_loop()
-        await clerk.atomic().put(b"0", "1").put(b"\xf0", "1").commit()
-        async with clerk.queue("1/queue") as queue:
-            for delay in [0.0002 * step for step in range(60)]:
-                timer = loop.call_later(delay, cancel_clerk_tasks, "shardkv.shardctrler.client")
-                await call(clerk, queue)
-                timer.cancel()
-
-    scenario()
+@in_world(shards=2, controllers=1, replicas=1)
+async def test_a_call_succeeds_wherever_the_tasks_that_it_has_started_are_cancelled(
+    world: World, *, call
+) -> None:
+    await world.wait_for_levels()
+    retention = pb.Retention(prefixes=[b""], minutes=60, max_bytes=1 << 30)
+    await world.controller.admin(pb.AdminRequest(retain=retention), 60)
+    await asyncio.sleep(5)
+    clerk, loop = world.clerk(), asyncio.get_running_loop()
+    await clerk.atomic().put(b"0", "1").put(b"\xf0", "1").commit()
+    async with clerk.queue("1/queue") as queue:
+        for delay in [0.0002 * step for step in range(60)]:
+            timer = loop.call_later(delay, cancel_clerk_tasks, "shardkv.shardctrler.client")
+            await call(clerk, queue)
+            timer.cancel()

@@ -251,43 +251,35 @@ async def is_cancelled(call, number, cancel):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("cancel", cases([in_flight, at_once, with_the_reply], fast=1))
-def test_each_call_survives_a_cancellation_at_every_wait(cancel):
-    @in_world(controllers=1, replicas=1, shards=2)
-    async def scenario(world):
-        clerk, other = world.clerk(), world.clerk()
-        for name in NAMES:
-            await clerk.atomic().put(LOW, "0").put(HIGH, "0").commit()
-            for number in count():
-                clerk._core.reservations.hot.clear()
-                uses = Calls(clerk, other)
-                has_happened = await is_cancelled(getattr(uses, name)(), number, cancel)
-                assert await clerk.transact(take_counters, name) in AT_MOST_ONCE, (name, number)
-                await asyncio.sleep(0.1)
-                assert holds_nothing(clerk), (name, number)
-                assert await other.count(prefix=LOCK) == 0, (name, number)
-                assert not any(each.server.snapshots.store.open for each in [*world.of(1), *world.of(2)]), (
-                    number
-                )
-                if not has_happened:
-                    assert number, f"{name} has never waited"
-                    break
-
-    scenario()
+@in_world(controllers=1, replicas=1, shards=2)
+async def test_each_call_survives_a_cancellation_at_every_wait(world, *, cancel):
+    clerk, other = world.clerk(), world.clerk()
+    for name in NAMES:
+        await clerk.atomic().put(LOW, "0").put(HIGH, "0").commit()
+        for number in count():
+            clerk._core.reservations.hot.clear()
+            uses = Calls(clerk, other)
+            has_happened = await is_cancelled(getattr(uses, name)(), number, cancel)
+            assert await clerk.transact(take_counters, name) in AT_MOST_ONCE, (name, number)
+            await asyncio.sleep(0.1)
+            assert holds_nothing(clerk), (name, number)
+            assert await other.count(prefix=LOCK) == 0, (name, number)
+            assert not any(each.server.snapshots.store.open for each in [*world.of(1), *world.of(2)]), number
+            if not has_happened:
+                assert number, f"{name} has never waited"
+                break
 
 
 @pytest.mark.parametrize("cancel", [at_once, with_the_reply])
-def test_a_clerk_releases_its_locks_although_its_closing_is_cancelled(cancel):
-    @in_world(controllers=1, replicas=1, shards=2)
-    async def scenario(world):
-        other = world.clerk()
-        for number in count():
-            clerk = world.clerk()
-            await clerk.lock(LOCK).acquire()
-            await clerk.snapshot()
-            has_happened = await is_cancelled(clerk.close(), number, cancel)
-            await asyncio.sleep(1)
-            assert await other.holder(LOCK) is None
-            if not has_happened:
-                break
-
-    scenario()
+@in_world(controllers=1, replicas=1, shards=2)
+async def test_a_clerk_releases_its_locks_although_its_closing_is_cancelled(world, *, cancel):
+    other = world.clerk()
+    for number in count():
+        clerk = world.clerk()
+        await clerk.lock(LOCK).acquire()
+        await clerk.snapshot()
+        has_happened = await is_cancelled(clerk.close(), number, cancel)
+        await asyncio.sleep(1)
+        assert await other.holder(LOCK) is None
+        if not has_happened:
+            break

@@ -15,6 +15,7 @@ from shardkv.client._sync.driver import Relay, ThreadWaiter
 from shardkv.wire.kv import frames
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import OneGroup
+from tests.helpers.runners import on_a_real_loop
 
 THREADS, TURNS = 16, 20
 
@@ -33,107 +34,93 @@ class Waiting(ThreadWaiter):
         super().wake()
 
 
-def test_each_caller_wakes_the_next_one_and_the_last_ends_the_relay() -> None:
-    async def scenario() -> None:
-        ends: list[int] = []
-        relay = Relay(asyncio.get_running_loop(), lambda: ends.append(1))
-        callers = [Waiting(relay) for _ in range(4)]
-        for number, caller in enumerate(callers):
-            caller.set_result((0, b"%d" % number))
-        for number, caller in enumerate(callers):  # The first caller may be the only one, so it wakes no other.
-            assert [each.woken for each in callers] == [at <= max(1, number) for at in range(4)]
-            assert not ends
-            assert caller.wait() == (0, b"%d" % number)
-        assert ends == [1]
-        assert not relay.chain
-
-    asyncio.run(scenario())
-
-
-def test_a_caller_that_never_runs_blocks_no_other() -> None:
-    async def scenario() -> None:
-        ended = asyncio.Event()
-        relay = Relay(asyncio.get_running_loop(), ended.set)
-        callers = [Waiting(relay) for _ in range(3)]
-        for caller in callers:
-            caller.set_result((0, b""))
-        while not all(caller.woken for caller in callers):  # The first caller never waits for its reply.
-            ended.clear()
-            await asyncio.wait_for(ended.wait(), 10)
-        assert not relay.chain
-
-    asyncio.run(scenario())
-
-
-def test_a_caller_that_joins_the_queue_as_the_last_one_leaves_is_woken() -> None:
-    """The threads interleave between two steps: one sees a non-empty queue, and the other an empty one."""
-
-    async def scenario() -> None:
-        relay = Relay(asyncio.get_running_loop(), lambda: None)
-
-        class Line(deque[ThreadWaiter]):
-            def append(self, caller: ThreadWaiter) -> None:
-                if len(self) == 1:
-                    relay.wake_next(self[0])
-                super().append(caller)
-
-        relay.chain = Line()
-        callers = [Waiting(relay) for _ in range(3)]
-        for caller in callers:
-            caller.set_result((0, b""))
-        assert all(caller.woken for caller in callers)
-
-    asyncio.run(scenario())
-
-
-def test_a_caller_that_leaves_before_the_relay_checks_does_no_harm() -> None:
-    """The later replies of its frame are still delivered. This race is frequent on Python without the GIL."""
-
-    async def scenario() -> None:
-        relay = Relay(asyncio.get_running_loop(), lambda: None)
-
-        class Line(deque[ThreadWaiter]):
-            def append(self, caller: ThreadWaiter) -> None:
-                super().append(caller)
-                while caller is callers[2] and self:
-                    relay.wake_next(self[0])
-
-        relay.chain = Line()
-        callers = [Waiting(relay) for _ in range(4)]
-        for caller in callers:
-            caller.set_result((0, b""))
-        assert all(caller.woken for caller in callers)
-
-    asyncio.run(scenario())
-
-
-def test_sequential_callers_need_no_queue() -> None:
-    async def scenario() -> None:
-        ends: list[int] = []
-        relay = Relay(asyncio.get_running_loop(), lambda: ends.append(1))
-        for _ in range(3):
-            caller = ThreadWaiter(relay)
-            caller.is_blocked = True
-            caller.set_result((0, b""))
-            caller.wait()
+@on_a_real_loop
+async def test_each_caller_wakes_the_next_one_and_the_last_ends_the_relay() -> None:
+    ends: list[int] = []
+    relay = Relay(asyncio.get_running_loop(), lambda: ends.append(1))
+    callers = [Waiting(relay) for _ in range(4)]
+    for number, caller in enumerate(callers):
+        caller.set_result((0, b"%d" % number))
+    for number, caller in enumerate(callers):  # The first caller may be the only one, so it wakes no other.
+        assert [each.woken for each in callers] == [at <= max(1, number) for at in range(4)]
         assert not ends
+        assert caller.wait() == (0, b"%d" % number)
+    assert ends == [1]
+    assert not relay.chain
 
-    asyncio.run(scenario())
+
+@on_a_real_loop
+async def test_a_caller_that_never_runs_blocks_no_other() -> None:
+    ended = asyncio.Event()
+    relay = Relay(asyncio.get_running_loop(), ended.set)
+    callers = [Waiting(relay) for _ in range(3)]
+    for caller in callers:
+        caller.set_result((0, b""))
+    while not all(caller.woken for caller in callers):  # The first caller never waits for its reply.
+        ended.clear()
+        await asyncio.wait_for(ended.wait(), 10)
+    assert not relay.chain
 
 
-def test_a_caller_joins_the_relay_while_it_sleeps_and_withdraws_after_a_signal() -> None:
-    async def scenario() -> None:
-        caller = ThreadWaiter(Relay(asyncio.get_running_loop(), lambda: None))
+@on_a_real_loop
+async def test_a_caller_that_joins_the_queue_as_the_last_one_leaves_is_woken() -> None:
+    """The threads interleave between two steps: one sees a non-empty queue, and the other an empty one."""
+    relay = Relay(asyncio.get_running_loop(), lambda: None)
 
-        def block(_: ThreadWaiter) -> None:
-            assert caller.is_blocked and not caller.done()
-            raise KeyboardInterrupt
+    class Line(deque[ThreadWaiter]):
+        def append(self, caller: ThreadWaiter) -> None:
+            if len(self) == 1:
+                relay.wake_next(self[0])
+            super().append(caller)
 
-        with mock.patch.object(ThreadWaiter, "block", block), pytest.raises(KeyboardInterrupt):
-            caller.wait()
-        assert caller.done()
+    relay.chain = Line()
+    callers = [Waiting(relay) for _ in range(3)]
+    for caller in callers:
+        caller.set_result((0, b""))
+    assert all(caller.woken for caller in callers)
 
-    asyncio.run(scenario())
+
+@on_a_real_loop
+async def test_a_caller_that_leaves_before_the_relay_checks_does_no_harm() -> None:
+    """The later replies of its frame are still delivered. This race is frequent on Python without the GIL."""
+    relay = Relay(asyncio.get_running_loop(), lambda: None)
+
+    class Line(deque[ThreadWaiter]):
+        def append(self, caller: ThreadWaiter) -> None:
+            super().append(caller)
+            while caller is callers[2] and self:
+                relay.wake_next(self[0])
+
+    relay.chain = Line()
+    callers = [Waiting(relay) for _ in range(4)]
+    for caller in callers:
+        caller.set_result((0, b""))
+    assert all(caller.woken for caller in callers)
+
+
+@on_a_real_loop
+async def test_sequential_callers_need_no_queue() -> None:
+    ends: list[int] = []
+    relay = Relay(asyncio.get_running_loop(), lambda: ends.append(1))
+    for _ in range(3):
+        caller = ThreadWaiter(relay)
+        caller.is_blocked = True
+        caller.set_result((0, b""))
+        caller.wait()
+    assert not ends
+
+
+@on_a_real_loop
+async def test_a_caller_joins_the_relay_while_it_sleeps_and_withdraws_after_a_signal() -> None:
+    caller = ThreadWaiter(Relay(asyncio.get_running_loop(), lambda: None))
+
+    def block(_: ThreadWaiter) -> None:
+        assert caller.is_blocked and not caller.done()
+        raise KeyboardInterrupt
+
+    with mock.patch.object(ThreadWaiter, "block", block), pytest.raises(KeyboardInterrupt):
+        caller.wait()
+    assert caller.done()
 
 
 def test_a_signal_to_a_caller_that_wakes_the_next_one_loses_no_wake_up() -> None:
@@ -166,16 +153,14 @@ def test_a_signal_to_a_caller_that_wakes_the_next_one_loses_no_wake_up() -> None
     asyncio.run(scenario())
 
 
-def test_a_caller_with_other_calls_in_flight_is_not_part_of_the_relay() -> None:
-    async def scenario() -> None:
-        relay = Relay(asyncio.get_running_loop(), lambda: None)
-        busy, waiting = ThreadWaiter(relay), Waiting(relay)
-        busy.set_result((0, b""))
-        assert not relay.chain
-        waiting.set_result((0, b""))
-        assert waiting.woken
-
-    asyncio.run(scenario())
+@on_a_real_loop
+async def test_a_caller_with_other_calls_in_flight_is_not_part_of_the_relay() -> None:
+    relay = Relay(asyncio.get_running_loop(), lambda: None)
+    busy, waiting = ThreadWaiter(relay), Waiting(relay)
+    busy.set_result((0, b""))
+    assert not relay.chain
+    waiting.set_result((0, b""))
+    assert waiting.woken
 
 
 def test_threads_of_one_clerk_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,40 +98,37 @@ async def drain(world: World, gid: int, is_silent: bool, while_it_serves=None) -
 
 @pytest.mark.parametrize("is_silent", [True, False], ids=["silent", "refusing"])
 @pytest.mark.parametrize("is_redirected", [True, False], ids=["old redirect", "old map"])
-def test_the_first_call_of_every_kind_succeeds_soon(is_redirected, is_silent):
-    @in_world(groups=GROUPS, controllers=1, shards=3)
-    async def scenario(world: World):
-        await world.wait_for_levels()
-        gid = (await world.config()).lookup(b"0").gid
-        clerks = {name: world.clerk(TIMEOUT) for name in CALLS}
-        # One of these forwards its calls even after the drain.
-        servers = [(await world.leader(other)).group for other in GROUPS if other != gid]
-        gateways = [FrontEnd(service_at(world, each, f"gateway-{n}:1")) for n, each in enumerate(servers)]
-        seconds = {}
+@in_world(groups=GROUPS, controllers=1, shards=3)
+async def test_the_first_call_of_every_kind_succeeds_soon(world: World, *, is_redirected, is_silent):
+    await world.wait_for_levels()
+    gid = (await world.config()).lookup(b"0").gid
+    clerks = {name: world.clerk(TIMEOUT) for name in CALLS}
+    # One of these forwards its calls even after the drain.
+    servers = [(await world.leader(other)).group for other in GROUPS if other != gid]
+    gateways = [FrontEnd(service_at(world, each, f"gateway-{n}:1")) for n, each in enumerate(servers)]
+    seconds = {}
 
-        async def put_over_grpc():
-            request = pb.PutRequest(key=b"0", value=b"1")
-            await asyncio.gather(*(gateway.call("Put", request, TIMEOUT) for gateway in gateways))
+    async def put_over_grpc():
+        request = pb.PutRequest(key=b"0", value=b"1")
+        await asyncio.gather(*(gateway.call("Put", request, TIMEOUT) for gateway in gateways))
 
-        async def use_all():
-            await asyncio.gather(put_over_grpc(), *(clerk.put(b"0", "1") for clerk in clerks.values()))
-            await asyncio.sleep(2)  # The refreshes of the map end.
+    async def use_all():
+        await asyncio.gather(put_over_grpc(), *(clerk.put(b"0", "1") for clerk in clerks.values()))
+        await asyncio.sleep(2)  # The refreshes of the map end.
 
-        async def time(name, call):
-            began = world_time()
-            await call
-            seconds[name] = round(world_time() - began, 2)
+    async def time(name, call):
+        began = world_time()
+        await call
+        seconds[name] = round(world_time() - began, 2)
 
-        if is_redirected:
-            await drain(world, gid, is_silent, while_it_serves=use_all)
-        else:
-            await use_all()
-            await drain(world, gid, is_silent)
-        calls = [time(name, CALLS[name](clerk, b"0%b/" % name.encode())) for name, clerk in clerks.items()]
-        await asyncio.gather(time("gRPC", put_over_grpc()), *calls)
-        assert not {name: each for name, each in seconds.items() if each > 1.5}
-
-    scenario()
+    if is_redirected:
+        await drain(world, gid, is_silent, while_it_serves=use_all)
+    else:
+        await use_all()
+        await drain(world, gid, is_silent)
+    calls = [time(name, CALLS[name](clerk, b"0%b/" % name.encode())) for name, clerk in clerks.items()]
+    await asyncio.gather(time("gRPC", put_over_grpc()), *calls)
+    assert not {name: each for name, each in seconds.items() if each > 1.5}
 
 
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)

@@ -20,6 +20,7 @@ from tests.client.core.transport.lane_world import (
     now,
     simulate,
 )
+from tests.helpers.runners import run_with
 
 
 @pytest.mark.costly
@@ -39,29 +40,30 @@ def test_a_slowed_load_outlasts_a_change_of_its_shard(monkeypatch, change):
 
 
 @pytest.mark.parametrize("are_slowed", [False, True])
-def test_a_load_that_cannot_find_its_shard_times_out_beside_healthy_loads(are_slowed):
-    async def scenario(world, clerk):
-        await world.split((await world.config()).lookup(b"a").id, b"b")
-        await world.settle()
-        clerk._core._router.on_wrong_group = lambda *_: None  # The clerk never learns of the split.
-        if are_slowed:
-            clerk._core.dispatcher.on_slowed(clerk._core.locate(b"0")[0])
-        loading, began = asyncio.create_task(load(clerk, "c", 65, ttl=3600)), now()
-        while not loading.done():
-            assert now() - began < clerk.timeout + 0.5
-            await load(clerk, "0", 65, ttl=3600)
-            await asyncio.wait([loading], timeout=0.5)
-        with pytest.raises(BatchError, match="0 were done"):
-            await loading
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_load_that_cannot_find_its_shard_times_out_beside_healthy_loads(world, clerk, *, are_slowed):
+    await world.split((await world.config()).lookup(b"a").id, b"b")
+    await world.settle()
+    clerk._core._router.on_wrong_group = lambda *_: None  # The clerk never learns of the split.
+    if are_slowed:
+        clerk._core.dispatcher.on_slowed(clerk._core.locate(b"0")[0])
+    loading, began = asyncio.create_task(load(clerk, "c", 65, ttl=3600)), now()
+    while not loading.done():
+        assert now() - began < clerk.timeout + 0.5
+        await load(clerk, "0", 65, ttl=3600)
+        await asyncio.wait([loading], timeout=0.5)
+    with pytest.raises(BatchError, match="0 were done"):
+        await loading
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("prefixes", "has_healthy_loads"), [("c", False), ("bcdefghi", False), ("bcdefghi", True), ("cccc", True)]
 )
-def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(prefixes, has_healthy_loads):
+@run_with(simulate)
+async def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(
+    world, clerk, *, prefixes, has_healthy_loads
+):
     async def seconds_to_fail(clerk, number):
         await asyncio.sleep(2 * number)
         began = now()
@@ -69,60 +71,51 @@ def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(prefixes,
             await asyncio.wait_for(load(clerk, prefixes[number], 65, ttl=3600), 3 * clerk.timeout)
         return now() - began
 
-    async def scenario(world, clerk):
-        await load(clerk, "a", 20, LARGE)
-        world.network.bytes_per_second[LEADER, "g2-1:1"] = 1e5
-        await world.move((await world.config()).lookup(b"a").id, 2)
-        await asyncio.sleep(1)
-        world.kill(world.of(1)[0])
-        clerk = world.clerk(5)
-        failing = asyncio.gather(*[seconds_to_fail(clerk, number) for number in range(len(prefixes))])
-        while has_healthy_loads and not failing.done():
-            await load(clerk, "n", 65, ttl=3600)
-            await asyncio.sleep(0.5)
-        assert max(await failing) < clerk.timeout + 0.5
-        writes = [(WITH_TTL, b"d%d" % number, pack_with_ttl(60_000, PUT, b"v")) for number in range(65)]
-        as_the_command_load = execute_batch(clerk._core, writes, clerk.timeout)
-        assert isinstance(await asyncio.wait_for(as_the_command_load, clerk.timeout + 0.5), DeadlineExceeded)
-
-    simulate(scenario)
+    await load(clerk, "a", 20, LARGE)
+    world.network.bytes_per_second[LEADER, "g2-1:1"] = 1e5
+    await world.move((await world.config()).lookup(b"a").id, 2)
+    await asyncio.sleep(1)
+    world.kill(world.of(1)[0])
+    clerk = world.clerk(5)
+    failing = asyncio.gather(*[seconds_to_fail(clerk, number) for number in range(len(prefixes))])
+    while has_healthy_loads and not failing.done():
+        await load(clerk, "n", 65, ttl=3600)
+        await asyncio.sleep(0.5)
+    assert max(await failing) < clerk.timeout + 0.5
+    writes = [(WITH_TTL, b"d%d" % number, pack_with_ttl(60_000, PUT, b"v")) for number in range(65)]
+    as_the_command_load = execute_batch(clerk._core, writes, clerk.timeout)
+    assert isinstance(await asyncio.wait_for(as_the_command_load, clerk.timeout + 0.5), DeadlineExceeded)
 
 
-def test_a_large_lone_put_is_not_admitted_beyond_the_limit():
-    async def scenario(world, clerk):
-        clerk._core._overflow.limit = 10
-        puts = [clerk.put(f"a/{number}", LARGE) for number in range(11)]
-        *_, large, small = await asyncio.gather(*puts, clerk.get("0/small"), return_exceptions=True)
-        assert isinstance(large, Busy) and small == b"v"
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_large_lone_put_is_not_admitted_beyond_the_limit(world, clerk):
+    clerk._core._overflow.limit = 10
+    puts = [clerk.put(f"a/{number}", LARGE) for number in range(11)]
+    *_, large, small = await asyncio.gather(*puts, clerk.get("0/small"), return_exceptions=True)
+    assert isinstance(large, Busy) and small == b"v"
 
 
-def test_large_values_without_a_common_prefix_predict_nothing_about_other_keys():
-    async def scenario(world, clerk):
-        for key in "a", "c":
-            await clerk.put(key, LARGE)
-            await clerk.get(key)
-        before = bulk_operations(clerk)
-        await asyncio.gather(*map(clerk.get, ["0", "a", "b", "c", "d"]))
-        assert bulk_operations(clerk) - before == 2
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_large_values_without_a_common_prefix_predict_nothing_about_other_keys(world, clerk):
+    for key in "a", "c":
+        await clerk.put(key, LARGE)
+        await clerk.get(key)
+    before = bulk_operations(clerk)
+    await asyncio.gather(*map(clerk.get, ["0", "a", "b", "c", "d"]))
+    assert bulk_operations(clerk) - before == 2
 
 
-def test_an_mget_takes_one_frame_in_the_lane_of_its_largest_value():
-    async def scenario(world, clerk):
-        proxy, methods = SimulatedProxy(world), []
-        connection = proxy.connect()
-        world.network.on_arrival = lambda method, *_: methods.append(method)
-        for value, bulk in (LARGE, 0), (LARGE, 2), (b"v", 2), (b"v", 0):
-            await clerk.put("0/big", value)
-            methods.clear()
-            before = bulk_operations(proxy.clerk)
-            await connection.pipeline([("MGET", "small", "big")])
-            assert methods.count("kv.read") == 1 and bulk_operations(proxy.clerk) - before == bulk
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_an_mget_takes_one_frame_in_the_lane_of_its_largest_value(world, clerk):
+    proxy, methods = SimulatedProxy(world), []
+    connection = proxy.connect()
+    world.network.on_arrival = lambda method, *_: methods.append(method)
+    for value, bulk in (LARGE, 0), (LARGE, 2), (b"v", 2), (b"v", 0):
+        await clerk.put("0/big", value)
+        methods.clear()
+        before = bulk_operations(proxy.clerk)
+        await connection.pipeline([("MGET", "small", "big")])
+        assert methods.count("kv.read") == 1 and bulk_operations(proxy.clerk) - before == bulk
 
 
 def hold_replies(clerk, marker: bytes, seconds: float) -> None:
@@ -136,17 +129,15 @@ def hold_replies(clerk, marker: bytes, seconds: float) -> None:
     send_now, dispatcher._send_request = dispatcher._send_request, send
 
 
-def test_a_put_with_a_ttl_in_a_burst_does_not_queue_behind_a_slowed_shard():
-    async def scenario(world, clerk):
-        hold_replies(clerk, b"a/slowed", 2)
-        clerk._core.dispatcher.on_slowed(clerk._core.locate(b"a")[0])
-        keys = [f"{prefix}/{number}" for prefix in ("a/slowed", "0") for number in range(64)]
-        others, began = asyncio.gather(*[clerk.put(key, "v") for key in keys]), now()
-        await asyncio.create_task(clerk.put("0/session", "v", ttl=60))
-        assert now() - began < PROMISED_SECONDS
-        await others
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_put_with_a_ttl_in_a_burst_does_not_queue_behind_a_slowed_shard(world, clerk):
+    hold_replies(clerk, b"a/slowed", 2)
+    clerk._core.dispatcher.on_slowed(clerk._core.locate(b"a")[0])
+    keys = [f"{prefix}/{number}" for prefix in ("a/slowed", "0") for number in range(64)]
+    others, began = asyncio.gather(*[clerk.put(key, "v") for key in keys]), now()
+    await asyncio.create_task(clerk.put("0/session", "v", ttl=60))
+    assert now() - began < PROMISED_SECONDS
+    await others
 
 
 @pytest.mark.parametrize("ttl", [None, 3600], ids=["a slowed shard", "a burst with TTLs"])

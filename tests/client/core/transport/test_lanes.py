@@ -40,6 +40,7 @@ from tests.client.core.transport.lane_world import (
 )
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import LOST, OneGroup, operations
+from tests.helpers.runners import run_with
 
 
 async def longest_small_call(clerk, seconds: float) -> float:
@@ -84,40 +85,34 @@ LARGE_CALLS = {
 
 @pytest.mark.costly
 @pytest.mark.parametrize("name", LARGE_CALLS)
-def test_small_calls_pass_large_ones_on_a_narrow_link(name):
-    async def scenario(world, clerk):
-        await load(clerk, "a", 100, LARGE)
-        if name in ("gets", "scan"):  # Only replies show that these are large.
-            await asyncio.gather(*LARGE_CALLS[name](clerk))
-        world.network.narrow([LEADER, CLERK], 1e6)
-        longest, *_ = await asyncio.gather(longest_small_call(clerk, 2), *LARGE_CALLS[name](clerk))
-        assert longest < 0.1
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_small_calls_pass_large_ones_on_a_narrow_link(world, clerk, *, name):
+    await load(clerk, "a", 100, LARGE)
+    if name in ("gets", "scan"):  # Only replies show that these are large.
+        await asyncio.gather(*LARGE_CALLS[name](clerk))
+    world.network.narrow([LEADER, CLERK], 1e6)
+    longest, *_ = await asyncio.gather(longest_small_call(clerk, 2), *LARGE_CALLS[name](clerk))
+    assert longest < 0.1
 
 
 @pytest.mark.costly
-def test_large_frames_are_not_taken_for_a_long_path():
-    async def scenario(world, clerk):
-        world.network.work_seconds[LEADER] = lambda method, payload: len(payload) / 15e6
-        puts = [clerk.put(f"a/{number}", bytes(1 << 20)) for number in range(14)]
-        longest, *_ = await asyncio.gather(longest_small_call(clerk, 1), *puts)
-        assert longest < 0.3
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_large_frames_are_not_taken_for_a_long_path(world, clerk):
+    world.network.work_seconds[LEADER] = lambda method, payload: len(payload) / 15e6
+    puts = [clerk.put(f"a/{number}", bytes(1 << 20)) for number in range(14)]
+    longest, *_ = await asyncio.gather(longest_small_call(clerk, 1), *puts)
+    assert longest < 0.3
 
 
 @pytest.mark.parametrize(("commands", "bulk"), [(64, 0), (65, 1 + 65)])
-def test_a_long_redis_pipeline_takes_the_bulk_lanes(commands, bulk):
-    async def scenario(world, _):
-        proxy = SimulatedProxy(world)
-        connection = proxy.connect()
-        await connection.pipeline([("GET", "k")])
-        await connection.pipeline([("SET", f"k{number}", "v") for number in range(commands)])
-        await connection.pipeline([("GET", f"k{number}") for number in range(commands)])
-        assert bulk_operations(proxy.clerk) == bulk
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_long_redis_pipeline_takes_the_bulk_lanes(world, clerk, *, commands, bulk):
+    proxy = SimulatedProxy(world)
+    connection = proxy.connect()
+    await connection.pipeline([("GET", "k")])
+    await connection.pipeline([("SET", f"k{number}", "v") for number in range(commands)])
+    await connection.pipeline([("GET", f"k{number}") for number in range(commands)])
+    assert bulk_operations(proxy.clerk) == bulk
 
 
 @against_one_group
@@ -221,24 +216,22 @@ def test_a_load_has_more_than_64_ttls_and_no_fixed_deadline(ttls, idle_timeout, 
 @pytest.mark.parametrize(
     ("other_key", "size"), [("0/index", 15_000), ("z/index", 15_000), ("0/index", 100_000)]
 )
-def test_transactions_into_a_moving_shard_do_not_slow_other_shards(other_key, size):
-    async def scenario(world, clerk):
-        async def write():
-            for number in count():
-                atomic = clerk.atomic().put(f"{other_key}/{number}", "").put(f"a/{number}", bytes(size))
-                writes.append(asyncio.create_task(atomic.commit()))
-                await asyncio.sleep(size / 2.5e6)
+@run_with(simulate)
+async def test_transactions_into_a_moving_shard_do_not_slow_other_shards(world, clerk, *, other_key, size):
+    async def write():
+        for number in count():
+            atomic = clerk.atomic().put(f"{other_key}/{number}", "").put(f"a/{number}", bytes(size))
+            writes.append(asyncio.create_task(atomic.commit()))
+            await asyncio.sleep(size / 2.5e6)
 
-        await load(clerk, "a", 200, LARGE)
-        writes = [asyncio.create_task(write())]
-        world.network.bytes_per_second[LEADER, "g2-1:1"] = 2e6
-        await world.move((await world.config()).lookup(b"a").id, 2)
-        assert await longest_small_call(clerk, 14) < PROMISED_SECONDS
-        assert world.of(1)[0].group.throttle.held_seconds["migration"] > 2
-        writes[0].cancel()
-        await asyncio.gather(*writes, return_exceptions=True)
-
-    simulate(scenario)
+    await load(clerk, "a", 200, LARGE)
+    writes = [asyncio.create_task(write())]
+    world.network.bytes_per_second[LEADER, "g2-1:1"] = 2e6
+    await world.move((await world.config()).lookup(b"a").id, 2)
+    assert await longest_small_call(clerk, 14) < PROMISED_SECONDS
+    assert world.of(1)[0].group.throttle.held_seconds["migration"] > 2
+    writes[0].cancel()
+    await asyncio.gather(*writes, return_exceptions=True)
 
 
 @pytest.fixture
@@ -249,127 +242,111 @@ def slow_expiry(monkeypatch):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("clerks", [1, 40])
-def test_parallel_loads_with_ttls_are_slowed_and_succeed(slow_expiry, clerks):
-    async def scenario(world, clerk):
-        clerk._core._overflow.limit = 4000
-        loaders, began = [clerk] + [world.clerk(10) for _ in range(clerks - 1)], now()
-        loads = [load(loaders[number % clerks], f"a{number}", 330, ttl=3600) for number in range(40)]
-        longest, *_ = await asyncio.gather(longest_small_call(clerk, 10), *loads)
-        assert longest < PROMISED_SECONDS and now() - began > clerk.timeout
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_parallel_loads_with_ttls_are_slowed_and_succeed(world, clerk, *, slow_expiry, clerks):
+    clerk._core._overflow.limit = 4000
+    loaders, began = [clerk] + [world.clerk(10) for _ in range(clerks - 1)], now()
+    loads = [load(loaders[number % clerks], f"a{number}", 330, ttl=3600) for number in range(40)]
+    longest, *_ = await asyncio.gather(longest_small_call(clerk, 10), *loads)
+    assert longest < PROMISED_SECONDS and now() - began > clerk.timeout
 
 
-def test_many_lone_puts_with_ttls_do_not_delay_the_others(slow_expiry):
-    async def scenario(world, clerk):
-        puts = [clerk.put(f"a/{number}", "v", ttl=3600) for number in range(2500)]
-        longest, *_ = await asyncio.gather(longest_small_call(clerk, 3), *puts)
-        assert longest < PROMISED_SECONDS
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_many_lone_puts_with_ttls_do_not_delay_the_others(world, clerk, *, slow_expiry):
+    puts = [clerk.put(f"a/{number}", "v", ttl=3600) for number in range(2500)]
+    longest, *_ = await asyncio.gather(longest_small_call(clerk, 3), *puts)
+    assert longest < PROMISED_SECONDS
 
 
 @pytest.mark.costly
-def test_a_load_fails_one_timeout_after_the_last_reply(slow_expiry):
-    async def scenario(world, clerk):
-        loading = asyncio.create_task(load(clerk, "a", 8000, ttl=3600))
-        await asyncio.sleep(12)
-        world.kill(world.of(1)[0])
-        killed_at = now()
-        with pytest.raises(BatchError):
-            await loading
-        assert 8 < now() - killed_at < 10.1
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_load_fails_one_timeout_after_the_last_reply(world, clerk, *, slow_expiry):
+    loading = asyncio.create_task(load(clerk, "a", 8000, ttl=3600))
+    await asyncio.sleep(12)
+    world.kill(world.of(1)[0])
+    killed_at = now()
+    with pytest.raises(BatchError):
+        await loading
+    assert 8 < now() - killed_at < 10.1
 
 
-def test_a_load_does_not_wait_for_a_locked_key_beyond_its_timeout():
-    async def scenario(world, clerk):
-        await lock_for_ever(world, "a/0099")
-        began = now()
-        with pytest.raises(BatchError, match="99 were done"):
-            await load(clerk, "a", 100, ttl=3600)
-        assert now() - began < 10.1
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_load_does_not_wait_for_a_locked_key_beyond_its_timeout(world, clerk):
+    await lock_for_ever(world, "a/0099")
+    began = now()
+    with pytest.raises(BatchError, match="99 were done"):
+        await load(clerk, "a", 100, ttl=3600)
+    assert now() - began < 10.1
 
 
 # ---- Calls that wait
 
 
 @pytest.mark.costly
-def test_retries_at_a_locked_key_are_rare_and_have_frames_of_their_own():
-    async def scenario(world, clerk):
-        await lock_for_ever(world, "a/locked")
-        reads = []
-        waiting = asyncio.gather(*[clerk.get("a/locked") for _ in range(2000)], return_exceptions=True)
-        await asyncio.sleep(3)
-        world.network.on_arrival = lambda what, _, __, frame: what == "kv.read" and reads.append(frame)
-        until = now() + 1
-        while now() < until:
-            await clerk.get("a/free")
-        assert not any(b"a/free" in frame and b"a/locked" in frame for frame in reads)
-        # The ordinary backoff would allow each read more than 20 attempts.
-        assert 1 <= sum(frame.count(b"a/locked") for frame in reads) / 2000 < 10
-        waiting.cancel()
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_retries_at_a_locked_key_are_rare_and_have_frames_of_their_own(world, clerk):
+    await lock_for_ever(world, "a/locked")
+    reads = []
+    waiting = asyncio.gather(*[clerk.get("a/locked") for _ in range(2000)], return_exceptions=True)
+    await asyncio.sleep(3)
+    world.network.on_arrival = lambda what, _, __, frame: what == "kv.read" and reads.append(frame)
+    until = now() + 1
+    while now() < until:
+        await clerk.get("a/free")
+    assert not any(b"a/free" in frame and b"a/locked" in frame for frame in reads)
+    # The ordinary backoff would allow each read more than 20 attempts.
+    assert 1 <= sum(frame.count(b"a/locked") for frame in reads) / 2000 < 10
+    waiting.cancel()
 
 
 @pytest.mark.parametrize("key", ["a/locked", "z/dead"])
-def test_calls_that_wait_do_not_use_up_the_limit_of_the_clerk(key):
-    async def scenario(world, clerk):
-        await lock_for_ever(world, "a/locked")
-        clerk._core._overflow.limit = 200
-        waiting = asyncio.gather(*[clerk.get(key, timeout=1) for _ in range(200)], return_exceptions=True)
-        for _ in range(3):
-            await asyncio.sleep(0.2)
-            await clerk.put("a/free", "v")
-            with pytest.raises(Busy):
-                await clerk.get(key)
-        with pytest.raises(BatchError, match="0 were done"):
-            await load(clerk, "0", 65)
-        with pytest.raises(BatchError, match="600 were done"):
-            await load(clerk, "0", 700, ttl=60)
-        gets = await asyncio.gather(*[clerk.get("0/small") for _ in range(3)], return_exceptions=True)
-        assert list(map(type, gets)) == [bytes, bytes, Busy]
-        assert set(map(type, await waiting)) == {DeadlineExceeded}
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_calls_that_wait_do_not_use_up_the_limit_of_the_clerk(world, clerk, *, key):
+    await lock_for_ever(world, "a/locked")
+    clerk._core._overflow.limit = 200
+    waiting = asyncio.gather(*[clerk.get(key, timeout=1) for _ in range(200)], return_exceptions=True)
+    for _ in range(3):
+        await asyncio.sleep(0.2)
+        await clerk.put("a/free", "v")
+        with pytest.raises(Busy):
+            await clerk.get(key)
+    with pytest.raises(BatchError, match="0 were done"):
+        await load(clerk, "0", 65)
+    with pytest.raises(BatchError, match="600 were done"):
+        await load(clerk, "0", 700, ttl=60)
+    gets = await asyncio.gather(*[clerk.get("0/small") for _ in range(3)], return_exceptions=True)
+    assert list(map(type, gets)) == [bytes, bytes, Busy]
+    assert set(map(type, await waiting)) == {DeadlineExceeded}
 
 
-def test_a_transaction_does_not_wait_long_for_the_reservations_of_other_keys():
-    async def scenario(world, clerk):
-        clerk._core.reservations.slots = asyncio.Semaphore(0)
-        began = now()
-        assert set(await asyncio.gather(clerk.pop("0/small"), clerk.pop("0/small"))) == {b"v", None}
-        assert now() - began < PROMISED_SECONDS
-
-    simulate(scenario)
+@run_with(simulate)
+async def test_a_transaction_does_not_wait_long_for_the_reservations_of_other_keys(world, clerk):
+    clerk._core.reservations.slots = asyncio.Semaphore(0)
+    began = now()
+    assert set(await asyncio.gather(clerk.pop("0/small"), clerk.pop("0/small"))) == {b"v", None}
+    assert now() - began < PROMISED_SECONDS
 
 
 @pytest.mark.costly
-def test_a_busy_watch_does_not_starve_a_quiet_one():
-    async def scenario(world, clerk):
-        async def follow(prefix):
-            with clerk.watch(prefix=prefix) as events:
-                async for event in events:
-                    if getattr(event, "key", b"") == b"0/flag":
-                        return
+@run_with(simulate)
+async def test_a_busy_watch_does_not_starve_a_quiet_one(world, clerk):
+    async def follow(prefix):
+        with clerk.watch(prefix=prefix) as events:
+            async for event in events:
+                if getattr(event, "key", b"") == b"0/flag":
+                    return
 
-        writer = world.clerk()
-        world.network.bytes_per_second[LEADER, CLERK] = 6e6
-        busy = asyncio.create_task(follow("a/"))
-        await asyncio.sleep(1)
-        quiet = asyncio.create_task(follow("0/"))
-        await asyncio.sleep(1)
-        for _ in range(60):
-            await writer.put("a/hot", bytes(200_000))
-        await writer.put("0/flag", "on")
-        await asyncio.wait_for(quiet, PROMISED_SECONDS)
-        busy.cancel()
-
-    simulate(scenario)
+    writer = world.clerk()
+    world.network.bytes_per_second[LEADER, CLERK] = 6e6
+    busy = asyncio.create_task(follow("a/"))
+    await asyncio.sleep(1)
+    quiet = asyncio.create_task(follow("0/"))
+    await asyncio.sleep(1)
+    for _ in range(60):
+        await writer.put("a/hot", bytes(200_000))
+    await writer.put("0/flag", "on")
+    await asyncio.wait_for(quiet, PROMISED_SECONDS)
+    busy.cancel()
 
 
 # ---- Transactions beside the clerk's own writes
@@ -414,27 +391,25 @@ def test_explaining_the_wait_of_a_transaction_keeps_it_in_order(finished, unfini
 
 @pytest.mark.parametrize("writers", [1, 8])
 @pytest.mark.parametrize("copy_key", [None, "0/copy", "z/copy"])
-def test_the_writes_of_its_own_clerk_do_not_starve_a_transaction(writers, copy_key):
-    async def scenario(world, clerk):
-        sent, drained = [], []
+@run_with(simulate)
+async def test_the_writes_of_its_own_clerk_do_not_starve_a_transaction(world, clerk, *, writers, copy_key):
+    sent, drained = [], []
 
-        async def append():
-            while len(drained) < 5:
-                sent.append(b"%d," % len(sent) + LARGE * (len(sent) % 29 == 0))
-                await clerk.append("a/log", sent[-1])
-
-        async def drain(tx):
-            value = await tx.get("a/log", b"")
-            tx.delete("a/log")
-            tx.put(copy_key, value)
-            return value
-
-        appending = asyncio.gather(*[append() for _ in range(writers)])
+    async def append():
         while len(drained) < 5:
-            await asyncio.sleep(0.02)
-            async with asyncio.timeout(PROMISED_SECONDS):
-                drained.append(await (clerk.transact(drain) if copy_key else clerk.pop("a/log", b"")))
-        await appending
-        assert b"".join(drained) + await clerk.get("a/log", b"") == b"".join(sent)
+            sent.append(b"%d," % len(sent) + LARGE * (len(sent) % 29 == 0))
+            await clerk.append("a/log", sent[-1])
 
-    simulate(scenario)
+    async def drain(tx):
+        value = await tx.get("a/log", b"")
+        tx.delete("a/log")
+        tx.put(copy_key, value)
+        return value
+
+    appending = asyncio.gather(*[append() for _ in range(writers)])
+    while len(drained) < 5:
+        await asyncio.sleep(0.02)
+        async with asyncio.timeout(PROMISED_SECONDS):
+            drained.append(await (clerk.transact(drain) if copy_key else clerk.pop("a/log", b"")))
+    await appending
+    assert b"".join(drained) + await clerk.get("a/log", b"") == b"".join(sent)

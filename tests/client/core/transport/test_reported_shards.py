@@ -82,26 +82,23 @@ async def change_unnoticed(world: World, change: str) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("change", ["split", "merge"])
-def test_appends_are_applied_once_and_in_order_while_a_clerk_returns_to_the_map(change):
-    @in_world(**SETTINGS)
-    async def scenario(world):
-        await change_unnoticed(world, change)
-        clerk, appends = world.clerk(), []
-        await clerk.put(RIGHT, "")
-        assert clerk._core._router._reported.shards
-        world.network.faults.loss = 0.1
-        for number in range(150):
-            appends += [asyncio.ensure_future(clerk.append(key, f"{number},")) for key in (LEFT, RIGHT)]
-            await asyncio.sleep(0.1)
-            if number == 20:
-                world.network.heal()
-        world.network.faults.loss = 0.0
-        await asyncio.gather(*appends)
-        expected = "".join(f"{number}," for number in range(150)).encode()
-        assert [await clerk.get(key) for key in (LEFT, RIGHT)] == [expected] * 2
-        await eventually(lambda: not clerk._core._router._reported.shards, 2 * STALE_SECONDS)
-
-    scenario()
+@in_world(**SETTINGS)
+async def test_appends_are_applied_once_and_in_order_while_a_clerk_returns_to_the_map(world, *, change):
+    await change_unnoticed(world, change)
+    clerk, appends = world.clerk(), []
+    await clerk.put(RIGHT, "")
+    assert clerk._core._router._reported.shards
+    world.network.faults.loss = 0.1
+    for number in range(150):
+        appends += [asyncio.ensure_future(clerk.append(key, f"{number},")) for key in (LEFT, RIGHT)]
+        await asyncio.sleep(0.1)
+        if number == 20:
+            world.network.heal()
+    world.network.faults.loss = 0.0
+    await asyncio.gather(*appends)
+    expected = "".join(f"{number}," for number in range(150)).encode()
+    assert [await clerk.get(key) for key in (LEFT, RIGHT)] == [expected] * 2
+    await eventually(lambda: not clerk._core._router._reported.shards, 2 * STALE_SECONDS)
 
 
 @pytest.mark.costly
@@ -122,27 +119,25 @@ async def test_a_transaction_reads_across_a_reported_boundary_that_the_group_has
 
 
 @pytest.mark.parametrize("outdated", ["clerk", "group"])
-def test_a_transaction_scans_across_a_boundary_that_its_group_lacks_while_the_controllers_are_down(outdated):
+@in_world(**SETTINGS)
+async def test_a_transaction_scans_across_a_boundary_that_its_group_lacks_while_the_controllers_are_down(
+    world, *, outdated
+):
     """The group accepts the left shard's id for all of its keys, so no rejection corrects the clerk."""
+    clerk = world.clerk(10.0)
+    if outdated == "group":
+        await change_unnoticed(world, "split")
+        await clerk.put(LEFT, "left")
+    else:
+        await world.split(1, MIDDLE)
+        await world.settle()
+        await clerk.put(LEFT, "left")
+        await world.merge(1)
+        await world.settle()
+    await world.crash(*world.of(CONTROLLER))
 
-    @in_world(**SETTINGS)
-    async def scenario(world):
-        clerk = world.clerk(10.0)
-        if outdated == "group":
-            await change_unnoticed(world, "split")
-            await clerk.put(LEFT, "left")
-        else:
-            await world.split(1, MIDDLE)
-            await world.settle()
-            await clerk.put(LEFT, "left")
-            await world.merge(1)
-            await world.settle()
-        await world.crash(*world.of(CONTROLLER))
+    async def count_keys(tx):
+        tx.put(ELSEWHERE, str(len(await tx.scan(LEFT, RIGHT))))
 
-        async def count_keys(tx):
-            tx.put(ELSEWHERE, str(len(await tx.scan(LEFT, RIGHT))))
-
-        await clerk.transact(count_keys)
-        assert await clerk.get(ELSEWHERE) == b"1"
-
-    scenario()
+    await clerk.transact(count_keys)
+    assert await clerk.get(ELSEWHERE) == b"1"

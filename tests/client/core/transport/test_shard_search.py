@@ -177,15 +177,12 @@ async def seconds_of(call) -> float:
 @pytest.mark.parametrize(
     ("fault", "count"), cases([("dead", 2), ("frozen", 3), ("frozen", 2), ("dead", 3), ("split", 3)], fast=2)
 )
-def test_every_caller_reaches_the_source_while_the_target_has_no_majority(fault, count):
-    @in_world(**SETTINGS)
-    async def scenario(world: World):
-        calls = await prepare_calls(world, "running") | await prepare_calls(world, "new")
-        await lose_target(world, fault, count)
-        await asyncio.sleep(STALE_SECONDS + 2)  # The running callers refresh their maps.
-        await assert_all_succeed(calls)
-
-    scenario()
+@in_world(**SETTINGS)
+async def test_every_caller_reaches_the_source_while_the_target_has_no_majority(world: World, *, fault, count):
+    calls = await prepare_calls(world, "running") | await prepare_calls(world, "new")
+    await lose_target(world, fault, count)
+    await asyncio.sleep(STALE_SECONDS + 2)  # The running callers refresh their maps.
+    await assert_all_succeed(calls)
 
 
 @in_world(**SETTINGS)
@@ -324,31 +321,30 @@ async def test_a_source_is_found_while_calls_wait_for_many_later_shards_of_the_t
 
 
 @pytest.mark.parametrize("fault", cases(["dead", "frozen"], fast=1))
-def test_a_source_is_found_although_the_target_redirects_to_an_earlier_owner_that_is_down(fault):
-    @in_world(**SETTINGS)
-    async def scenario(world: World):
-        await world.join(4)
-        await world.split(1, b"0/")  # A mirror of all keys then reads only another shard before it watches.
+@in_world(**SETTINGS)
+async def test_a_source_is_found_although_the_target_redirects_to_an_earlier_owner_that_is_down(
+    world: World, *, fault
+):
+    await world.join(4)
+    await world.split(1, b"0/")  # A mirror of all keys then reads only another shard before it watches.
+    await world.settle()
+    shard = (await world.config()).lookup(b"0/").id
+    for gid in (TARGET, 4):
+        await world.move(shard, gid)
         await world.settle()
-        shard = (await world.config()).lookup(b"0/").id
-        for gid in (TARGET, 4):
-            await world.move(shard, gid)
-            await world.settle()
-        for process in world.of(TARGET):  # It keeps naming group 4, because it learns of no further move.
-            world.network.isolate(process.address, world.controllers)
-        await world.move(shard, SOURCE)
-        await asyncio.sleep(3)
-        await world.move(shard, TARGET)
-        calls = await prepare_calls(world, "new")
+    for process in world.of(TARGET):  # It keeps naming group 4, because it learns of no further move.
+        world.network.isolate(process.address, world.controllers)
+    await world.move(shard, SOURCE)
+    await asyncio.sleep(3)
+    await world.move(shard, TARGET)
+    calls = await prepare_calls(world, "new")
 
-        async def mirror_all_keys():
-            with await world.clerk(TIMEOUT).mirror("") as copy:
-                assert b"0/new get/" in copy
+    async def mirror_all_keys():
+        with await world.clerk(TIMEOUT).mirror("") as copy:
+            assert b"0/new get/" in copy
 
-        strike(world, 4, fault)
-        await assert_all_succeed(calls | {"mirror of all keys": mirror_all_keys})
-
-    scenario()
+    strike(world, 4, fault)
+    await assert_all_succeed(calls | {"mirror of all keys": mirror_all_keys})
 
 
 # ---- Moves are chained
@@ -370,21 +366,20 @@ CHAIN_SETTINGS = SETTINGS | {"groups": (1, 2, 3, 4, 5)}
         fast=1,
     ),
 )
-def test_every_caller_reaches_the_first_source_of_a_chain(owners, failed, fault, has_left):
-    @in_world(**CHAIN_SETTINGS)
-    async def scenario(world: World):
-        calls = await prepare_calls(world, "running") | await prepare_calls(world, "new")
-        await begin_move(world, owners[0])
-        for gid in owners[1:]:
-            await world.move(1, gid)
-        if has_left:
-            await world.leave(SOURCE)
-        for gid in failed:
-            strike(world, gid, fault)
-        await asyncio.sleep(STALE_SECONDS + 2)
-        await assert_all_succeed(calls)
-
-    scenario()
+@in_world(**CHAIN_SETTINGS)
+async def test_every_caller_reaches_the_first_source_of_a_chain(
+    world: World, *, owners, failed, fault, has_left
+):
+    calls = await prepare_calls(world, "running") | await prepare_calls(world, "new")
+    await begin_move(world, owners[0])
+    for gid in owners[1:]:
+        await world.move(1, gid)
+    if has_left:
+        await world.leave(SOURCE)
+    for gid in failed:
+        strike(world, gid, fault)
+    await asyncio.sleep(STALE_SECONDS + 2)
+    await assert_all_succeed(calls)
 
 
 @in_world(**CHAIN_SETTINGS)

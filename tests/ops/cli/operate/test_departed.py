@@ -181,30 +181,29 @@ async def test_a_lost_group_that_runs_on_empty_disks_is_not_waited_for(world: Wo
 
 @pytest.mark.costly
 @pytest.mark.parametrize("has_missed_the_move", [False, True])
-def test_a_recovery_needs_a_drained_group_only_if_the_survivor_has_missed_the_move(has_missed_the_move) -> None:
-    @in_world(groups=(1, 2), controllers=1, shards=2)
-    async def scenario(world: World) -> None:
-        console, survivor = Console(world), world.of(1)[0]
-        await world.settle()
-        await world.converge(30)
-        if has_missed_the_move:
-            world.kill(survivor, power=False)
-        await world.leave(2)
-        await world.settle()
-        await asyncio.sleep(5)
-        for process in world.of(1)[1:] + world.of(2):
-            world.kill(process)
-        if has_missed_the_move:
-            await world.start(survivor)
-        await asyncio.sleep(5)
-        assert (NEEDED in (await console.type("status")).stdout) == has_missed_the_move
-        await world.recover(world.of(0)[0])
-        await world.recover(survivor)
-        await asyncio.sleep(15)
-        status = (await console.type("status")).stdout
-        assert "group 1 was recovered" in status and (NEEDED in status) == has_missed_the_move, status
-
-    scenario()
+@in_world(groups=(1, 2), controllers=1, shards=2)
+async def test_a_recovery_needs_a_drained_group_only_if_the_survivor_has_missed_the_move(
+    world: World, *, has_missed_the_move
+) -> None:
+    console, survivor = Console(world), world.of(1)[0]
+    await world.settle()
+    await world.converge(30)
+    if has_missed_the_move:
+        world.kill(survivor, power=False)
+    await world.leave(2)
+    await world.settle()
+    await asyncio.sleep(5)
+    for process in world.of(1)[1:] + world.of(2):
+        world.kill(process)
+    if has_missed_the_move:
+        await world.start(survivor)
+    await asyncio.sleep(5)
+    assert (NEEDED in (await console.type("status")).stdout) == has_missed_the_move
+    await world.recover(world.of(0)[0])
+    await world.recover(survivor)
+    await asyncio.sleep(15)
+    status = (await console.type("status")).stdout
+    assert "group 1 was recovered" in status and (NEEDED in status) == has_missed_the_move, status
 
 
 @pytest.mark.costly

@@ -103,53 +103,47 @@ async def is_needed_after_a_restart(world):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("end", ["a round", "a day", "forget-archiver"])
-def test_a_group_that_was_still_draining_in_the_last_round_stays_needed_across_restarts(end):
-    @two_groups
-    async def scenario(world):
-        store, migrations = InMemory(), SlowMigrations(world)
-        keep_reports(world, Reports())
-        migrations.are_stalled = True
-        await world.leave(2)
+@two_groups
+async def test_a_group_that_was_still_draining_in_the_last_round_stays_needed_across_restarts(world, *, end):
+    store, migrations = InMemory(), SlowMigrations(world)
+    keep_reports(world, Reports())
+    migrations.are_stalled = True
+    await world.leave(2)
+    await archive_once(world, store)
+    migrations.are_stalled = False
+    await world.settle()
+    assert await is_needed_after_a_restart(world)
+
+    inherited = Reports()  # A new controller knows no peers at first.
+    await inherit_from_peers(inherited, world._dialer, mock.Mock(side_effect=[[], world.controllers]))
+    keep_reports(world, inherited)
+    inherited._progress["archive"].done_at = world_time() - OPTIONS.archiver_seconds + 20
+    assert await is_needed_after_a_restart(world)
+
+    if end == "a round":
         await archive_once(world, store)
-        migrations.are_stalled = False
-        await world.settle()
-        assert await is_needed_after_a_restart(world)
-
-        inherited = Reports()  # A new controller knows no peers at first.
-        await inherit_from_peers(inherited, world._dialer, mock.Mock(side_effect=[[], world.controllers]))
-        keep_reports(world, inherited)
-        inherited._progress["archive"].done_at = world_time() - OPTIONS.archiver_seconds + 20
-        assert await is_needed_after_a_restart(world)
-
-        if end == "a round":
-            await archive_once(world, store)
-        elif end == "a day":
-            await asyncio.sleep(20)
-        else:
-            await Console(world).type("backup", "forget-archiver")
-        assert not await is_needed_after_a_restart(world)
-
-    scenario()
+    elif end == "a day":
+        await asyncio.sleep(20)
+    else:
+        await Console(world).type("backup", "forget-archiver")
+    assert not await is_needed_after_a_restart(world)
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("was_read", [False, True])
-def test_rounds_while_a_drained_group_is_down_do_not_change_whether_it_is_needed(was_read):
-    @two_groups
-    async def scenario(world):
-        store = InMemory()
-        keep_reports(world, Reports())
+@two_groups
+async def test_rounds_while_a_drained_group_is_down_do_not_change_whether_it_is_needed(world, *, was_read):
+    store = InMemory()
+    keep_reports(world, Reports())
+    await archive_once(world, store)
+    await world.leave(2)
+    await world.settle()
+    if was_read:
         await archive_once(world, store)
-        await world.leave(2)
-        await world.settle()
-        if was_read:
-            await archive_once(world, store)
-        world.kill(world.of(2)[0])
-        await archive_once(world, store)
-        await world.start(world.of(2)[0])
-        assert await is_needed_after_a_restart(world) != was_read
-
-    scenario()
+    world.kill(world.of(2)[0])
+    await archive_once(world, store)
+    await world.start(world.of(2)[0])
+    assert await is_needed_after_a_restart(world) != was_read
 
 
 @pytest.mark.costly
@@ -195,18 +189,15 @@ async def test_the_wait_for_an_archiver_ends_a_day_after_its_last_report(world):
 
 
 @pytest.mark.parametrize("was_called", [False, True])
-def test_forget_archiver_ends_the_wait(was_called):
-    @two_groups
-    async def scenario(world):
-        console = Console(world)
-        if was_called:
-            await start_archiver(world, InMemory())
-        await report_round(world, age=1)
-        assert NEEDED in (await console.type(*LEAVE, "--wait-timeout", "5")).stderr
-        assert (await console.type("backup", "forget-archiver")).exit_code == 0
-        assert CAN_STOP in (await console.type("status")).stdout
-
-    scenario()
+@two_groups
+async def test_forget_archiver_ends_the_wait(world, *, was_called):
+    console = Console(world)
+    if was_called:
+        await start_archiver(world, InMemory())
+    await report_round(world, age=1)
+    assert NEEDED in (await console.type(*LEAVE, "--wait-timeout", "5")).stderr
+    assert (await console.type("backup", "forget-archiver")).exit_code == 0
+    assert CAN_STOP in (await console.type("status")).stdout
 
 
 @two_groups

@@ -59,95 +59,78 @@ def in_pods(monkeypatch):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("return_empty", cases([True, False], fast=1))
-def test_old_disks_are_advised_only_until_the_recovery(return_empty):
-    @with_nodes()
-    async def scenario(world):
-        survivor, *others = world.nodes
-        await lose(world, others, return_empty)
-        shown = await shown_by(world, survivor)
-        assert STARTS_OLD_DISK.search(shown) and "given" not in shown
+@with_nodes()
+async def test_old_disks_are_advised_only_until_the_recovery(world, *, return_empty):
+    survivor, *others = world.nodes
+    await lose(world, others, return_empty)
+    shown = await shown_by(world, survivor)
+    assert STARTS_OLD_DISK.search(shown) and "given" not in shown
 
-        await recover(world, survivor, [1])  # The command was interrupted.
-        await asyncio.sleep(0 if return_empty else START_SECONDS)
-        lines = problem_lines(await status(world, survivor))
-        assert all("recovery has given" in line for line in lines if STARTS_OLD_DISK.search(line)), lines
-        assert "`shardkv recover /data/controller-1 --writes-may-be-lost`" in lines[-1]
+    await recover(world, survivor, [1])  # The command was interrupted.
+    await asyncio.sleep(0 if return_empty else START_SECONDS)
+    lines = problem_lines(await status(world, survivor))
+    assert all("recovery has given" in line for line in lines if STARTS_OLD_DISK.search(line)), lines
+    assert "`shardkv recover /data/controller-1 --writes-may-be-lost`" in lines[-1]
 
-        await recover(world, survivor, [0])
-        shown = await shown_by(world, survivor)
-        assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
+    await recover(world, survivor, [0])
+    shown = await shown_by(world, survivor)
+    assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
 
-        await world.rebuild_map()
-        await asyncio.sleep(12)
-        shown = await shown_by(world, survivor)
-        assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
-        assert shown.count("shardkv admin node decommission") == 2
-
-    scenario()
+    await world.rebuild_map()
+    await asyncio.sleep(12)
+    shown = await shown_by(world, survivor)
+    assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
+    assert shown.count("shardkv admin node decommission") == 2
 
 
 @pytest.mark.parametrize("return_empty", cases([False, True], fast=0))
-def test_old_disks_are_not_advised_after_the_recovery_of_one_group(return_empty):
-    @with_nodes(slots=(1,) * 6)
-    async def scenario(world):
-        *others, survivor = map(world.node_of, world.running(2))
-        await world.admin(pause=True)  # The planner keeps the assignments, so only the group knows.
-        await lose(world, others, return_empty)
-        await recover(world, survivor, [2])
-        shown = await shown_by(world, survivor)
-        assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
-
-    scenario()
+@with_nodes(slots=(1,) * 6)
+async def test_old_disks_are_not_advised_after_the_recovery_of_one_group(world, *, return_empty):
+    *others, survivor = map(world.node_of, world.running(2))
+    await world.admin(pause=True)  # The planner keeps the assignments, so only the group knows.
+    await lose(world, others, return_empty)
+    await recover(world, survivor, [2])
+    shown = await shown_by(world, survivor)
+    assert not STARTS_OLD_DISK.search(shown) and shown.count("must never start again") == 2, shown
 
 
 @pytest.mark.parametrize("return_empty", cases([False, True], fast=0))
-def test_the_disks_of_a_lost_group_are_not_advised(return_empty):
-    @with_nodes(slots=(1,) * 6)
-    async def scenario(world):
-        await lose(world, list(map(world.node_of, world.running(2))), return_empty)
-        world.invariants.forget(2)
-        assert (await Console(world).type("admin", "leave", "2", "--data-is-lost", "--yes")).exit_code == 0
-        await asyncio.sleep(6)
-        shown = await shown_by(world, world.nodes[0])
-        assert not STARTS_OLD_DISK.search(shown), shown
-
-    scenario()
+@with_nodes(slots=(1,) * 6)
+async def test_the_disks_of_a_lost_group_are_not_advised(world, *, return_empty):
+    await lose(world, list(map(world.node_of, world.running(2))), return_empty)
+    world.invariants.forget(2)
+    assert (await Console(world).type("admin", "leave", "2", "--data-is-lost", "--yes")).exit_code == 0
+    await asyncio.sleep(6)
+    shown = await shown_by(world, world.nodes[0])
+    assert not STARTS_OLD_DISK.search(shown), shown
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("return_empty", cases([False, True], fast=1))
-def test_pods_get_kubectl_commands(in_pods, return_empty):
-    @with_nodes()
-    async def scenario(world):
-        survivor, second, third = world.nodes
-        await lose(world, [third], return_empty)
-        one_lost = await shown_by(world, survivor)
-        new_volume = "`kubectl delete -n prod pvc/data-shardkv-2 pod/shardkv-2 --wait=false`"
-        assert (new_volume in one_lost) != return_empty and "decommission" in one_lost
+@with_nodes()
+async def test_pods_get_kubectl_commands(world, *, in_pods, return_empty):
+    survivor, second, third = world.nodes
+    await lose(world, [third], return_empty)
+    one_lost = await shown_by(world, survivor)
+    new_volume = "`kubectl delete -n prod pvc/data-shardkv-2 pod/shardkv-2 --wait=false`"
+    assert (new_volume in one_lost) != return_empty and "decommission" in one_lost
 
-        await lose(world, [second], return_empty)
-        two_lost = await shown_by(world, survivor)
-        assert "run `kubectl exec -n prod shardkv-0 -- shardkv recover /data/controller-1 /data/g" in two_lost
+    await lose(world, [second], return_empty)
+    two_lost = await shown_by(world, survivor)
+    assert "run `kubectl exec -n prod shardkv-0 -- shardkv recover /data/controller-1 /data/g" in two_lost
 
-        await recover(world, survivor, [0, 1])
-        recovered = await shown_by(world, survivor)
-        assert "run `kubectl exec -n prod shardkv-0 -- shardkv admin rebuild-map --yes" in recovered
-        assert not ONLY_ON_MACHINES.search(one_lost + two_lost + recovered)
-
-    scenario()
+    await recover(world, survivor, [0, 1])
+    recovered = await shown_by(world, survivor)
+    assert "run `kubectl exec -n prod shardkv-0 -- shardkv admin rebuild-map --yes" in recovered
+    assert not ONLY_ON_MACHINES.search(one_lost + two_lost + recovered)
 
 
 @pytest.mark.costly
-def test_a_pod_starts_the_empty_controllers(in_pods):
-    @with_nodes()
-    async def scenario(world):
-        world.lose_controllers()
-        await asyncio.sleep(5)
-        assert "`kubectl exec -n prod shardkv-0 -- shardkv init --recover" in await shown_by(
-            world, world.nodes[0]
-        )
-
-    scenario()
+@with_nodes()
+async def test_a_pod_starts_the_empty_controllers(world, *, in_pods):
+    world.lose_controllers()
+    await asyncio.sleep(5)
+    assert "`kubectl exec -n prod shardkv-0 -- shardkv init --recover" in await shown_by(world, world.nodes[0])
 
 
 @pytest.mark.parametrize("is_recovering", [False, True])

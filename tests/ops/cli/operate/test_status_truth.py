@@ -89,73 +89,61 @@ async def test_the_advice_to_start_a_dead_node_never_vanishes(world):
     ("gid", "survivors", "command"),
     [(0, 1, "shardkv recover"), (2, 1, "shardkv recover"), (2, 0, "leave 2 --data-is-lost")],
 )
-def test_only_a_lasting_outage_gets_a_last_resort(gid, survivors, command):
-    @in_world(groups=(1, 2))
-    async def scenario(world):
-        await asyncio.sleep(2 * START_SECONDS)
-        for process in world.of(gid)[survivors:]:
-            world.kill(process)
-        await assert_last_resort_comes_late(world, command)
-
-    scenario()
+@in_world(groups=(1, 2))
+async def test_only_a_lasting_outage_gets_a_last_resort(world, *, gid, survivors, command):
+    await asyncio.sleep(2 * START_SECONDS)
+    for process in world.of(gid)[survivors:]:
+        world.kill(process)
+    await assert_last_resort_comes_late(world, command)
 
 
 @pytest.mark.parametrize(("started", "command"), [(1, "shardkv recover"), (0, "leave 1 --data-is-lost")])
-def test_a_start_of_the_whole_cluster_gets_no_last_resort(started, command):
-    @in_world(groups=(1,), controllers=1)
-    async def scenario(world):
-        await asyncio.sleep(2 * START_SECONDS)
-        for process in world.processes.values():
-            world.kill(process)
-        await asyncio.sleep(2 * START_SECONDS)
-        for process in [*world.of(0), *world.of(1)[:started]]:
-            await world.start(process)
-        await assert_last_resort_comes_late(world, command)
-
-    scenario()
+@in_world(groups=(1,), controllers=1)
+async def test_a_start_of_the_whole_cluster_gets_no_last_resort(world, *, started, command):
+    await asyncio.sleep(2 * START_SECONDS)
+    for process in world.processes.values():
+        world.kill(process)
+    await asyncio.sleep(2 * START_SECONDS)
+    for process in [*world.of(0), *world.of(1)[:started]]:
+        await world.start(process)
+    await assert_last_resort_comes_late(world, command)
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("has_controller", "command"), [(True, "shardkv recover /"), (False, "init --recover")]
 )
-def test_nodes_that_restart_get_no_last_resort(has_controller, command):
-    @with_nodes(slots=(1,) * 4)
-    async def scenario(world):
-        await asyncio.sleep(START_SECONDS)
-        hosts = [world.node_of(replica) for replica in world.running(0)]
-        survivor = next(node for node in world.nodes if (node in hosts) == has_controller)
-        for node in world.nodes:
-            if node is not survivor:
-                world.crash_node(node)
-        await assert_last_resort_comes_late(world, command, survivor)
-
-    scenario()
+@with_nodes(slots=(1,) * 4)
+async def test_nodes_that_restart_get_no_last_resort(world, *, has_controller, command):
+    await asyncio.sleep(START_SECONDS)
+    hosts = [world.node_of(replica) for replica in world.running(0)]
+    survivor = next(node for node in world.nodes if (node in hosts) == has_controller)
+    for node in world.nodes:
+        if node is not survivor:
+            world.crash_node(node)
+    await assert_last_resort_comes_late(world, command, survivor)
 
 
 @pytest.mark.parametrize("started", [0, 1])
-def test_a_new_group_that_starts_slowly_is_not_critical_and_leaves_without_a_loss(started):
-    @in_world(groups=(1,), controllers=1, shards=2)
-    async def scenario(world):
-        await world.settle()
-        addresses = await world.start_group(2)
-        for process in world.of(2)[started:]:
-            world.kill(process)
-        console = Console(world)
-        assert not (await console.type("admin", "join", "2", ",".join(addresses))).exit_code
-        for seconds in (0, 2 * START_SECONDS):
-            await asyncio.sleep(seconds)
-            shown = (await status(world)).output
-            assert "Wait for its start" in shown and not LOSES_DATA.search(shown), shown
-            assert ("`shardkv admin leave 2`" in shown) == bool(seconds), shown
-            assert await health(world) == ("degraded", 0)
-            overview = await world.overview()
-            assert not may_give_up(overview, 2) and not is_new_and_unneeded(overview, 0)
-        left = await console.type("admin", "leave", "2", "--wait")
-        assert not left.exit_code, left.output
-        assert (await health(world))[1] == 0
-
-    scenario()
+@in_world(groups=(1,), controllers=1, shards=2)
+async def test_a_new_group_that_starts_slowly_is_not_critical_and_leaves_without_a_loss(world, *, started):
+    await world.settle()
+    addresses = await world.start_group(2)
+    for process in world.of(2)[started:]:
+        world.kill(process)
+    console = Console(world)
+    assert not (await console.type("admin", "join", "2", ",".join(addresses))).exit_code
+    for seconds in (0, 2 * START_SECONDS):
+        await asyncio.sleep(seconds)
+        shown = (await status(world)).output
+        assert "Wait for its start" in shown and not LOSES_DATA.search(shown), shown
+        assert ("`shardkv admin leave 2`" in shown) == bool(seconds), shown
+        assert await health(world) == ("degraded", 0)
+        overview = await world.overview()
+        assert not may_give_up(overview, 2) and not is_new_and_unneeded(overview, 0)
+    left = await console.type("admin", "leave", "2", "--wait")
+    assert not left.exit_code, left.output
+    assert (await health(world))[1] == 0
 
 
 @pytest.mark.parametrize(("leader", "is_past_start"), [("", True), ("b:1", False)])

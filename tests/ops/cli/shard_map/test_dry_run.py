@@ -97,17 +97,14 @@ async def test_a_leave_a_join_and_a_rebalance_are_predicted(world):
 
 
 @pytest.mark.parametrize("keys", [0, 1, 101])
-def test_the_splits_of_a_join_are_predicted(keys):
-    @in_world(groups=(1,), shards=2, **small)
-    async def scenario(world):
-        await world.split(1, b"1")
-        await world.merge(1)  # So the next new shard does not get the lowest free id.
-        use_preflight(world)  # It waits until the new groups have leaders.
-        await fill(world, user=keys)
-        plan = await assert_predicted(world, *await join(world, 2, 3, 4, 5))
-        assert [split["new_shard"] for split in plan["splits"]] == [4, 5, 6]
-
-    scenario()
+@in_world(groups=(1,), shards=2, **small)
+async def test_the_splits_of_a_join_are_predicted(world, *, keys):
+    await world.split(1, b"1")
+    await world.merge(1)  # So the next new shard does not get the lowest free id.
+    use_preflight(world)  # It waits until the new groups have leaders.
+    await fill(world, user=keys)
+    plan = await assert_predicted(world, *await join(world, 2, 3, 4, 5))
+    assert [split["new_shard"] for split in plan["splits"]] == [4, 5, 6]
 
 
 async def assert_same_plan(world, *words):
@@ -188,22 +185,19 @@ async def test_the_text_has_the_moves_and_the_groups(world):
 
 
 @pytest.mark.parametrize("command", ["leave 1 2", "leave 7", "join 2 elsewhere:1", "leave 1"])
-def test_a_refusal_is_that_of_the_real_command(command):
-    @in_world(groups=(1, 2), shards=2, **small)
-    async def scenario(world):
-        use_preflight(world)
-        await fill(world, A=200, a=200)
-        for gid, disk_bytes in (1, 10_000_000), (2, 400_000):
-            (replica,) = world.of(gid)
-            await replica.raft.machine.flush()
-            replica.disk_bytes = disk_bytes
-        await asyncio.sleep(1)
-        planned = await dry_run(world, "admin", *command.split())
-        real = await Console(world).type("admin", *command.split())
-        assert planned.exit_code == real.exit_code == 1
-        assert planned.output == real.output
-
-    scenario()
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_a_refusal_is_that_of_the_real_command(world, *, command):
+    use_preflight(world)
+    await fill(world, A=200, a=200)
+    for gid, disk_bytes in (1, 10_000_000), (2, 400_000):
+        (replica,) = world.of(gid)
+        await replica.raft.machine.flush()
+        replica.disk_bytes = disk_bytes
+    await asyncio.sleep(1)
+    planned = await dry_run(world, "admin", *command.split())
+    real = await Console(world).type("admin", *command.split())
+    assert planned.exit_code == real.exit_code == 1
+    assert planned.output == real.output
 
 
 @in_world(groups=(1, 2), shards=2, **small)
@@ -226,31 +220,25 @@ async def test_a_dead_group_gets_a_warning_and_an_unknown_size(world):
 
 
 @pytest.mark.parametrize("command", ["leave", "join", "rebalance"])
-def test_unfinished_moves_are_cancelled_only_in_the_plan(command):
-    @in_world(groups=(1, 2, 3), shards=3, **small)
-    async def scenario(world):
-        machine = world.of(0)[0].controller.machine
-        await world.split(1, b"1")
-        await world.settle()
-        await world.crash(world.of(3)[0])
-        await world.move(4, 3)
-        if command == "rebalance":
-            await world.move(2, 3)
-        use_preflight(world)
-        words = {"leave": ["admin", "leave", "3"], "rebalance": ["admin", "rebalance"]}.get(command)
-        await assert_same_history(world, machine, words or await join(world, 4))
-
-    scenario()
+@in_world(groups=(1, 2, 3), shards=3, **small)
+async def test_unfinished_moves_are_cancelled_only_in_the_plan(world, *, command):
+    machine = world.of(0)[0].controller.machine
+    await world.split(1, b"1")
+    await world.settle()
+    await world.crash(world.of(3)[0])
+    await world.move(4, 3)
+    if command == "rebalance":
+        await world.move(2, 3)
+    use_preflight(world)
+    words = {"leave": ["admin", "leave", "3"], "rebalance": ["admin", "rebalance"]}.get(command)
+    await assert_same_history(world, machine, words or await join(world, 4))
 
 
-def test_a_join_under_load_has_the_moves_that_suit_the_load():
-    @in_world(groups=(1, 2), shards=6, **small)
-    async def scenario(world):
-        server = world.of(0)[0].controller
-        server.redistributor.shard_loads = lambda: {1: 900.0, 2: 800.0, 3: 1.0, 4: 700.0, 5: 1.0, 6: 1.0}
-        await assert_same_history(world, server.machine, await join(world, 3))
-
-    scenario()
+@in_world(groups=(1, 2), shards=6, **small)
+async def test_a_join_under_load_has_the_moves_that_suit_the_load(world):
+    server = world.of(0)[0].controller
+    server.redistributor.shard_loads = lambda: {1: 900.0, 2: 800.0, 3: 1.0, 4: 700.0, 5: 1.0, 6: 1.0}
+    await assert_same_history(world, server.machine, await join(world, 3))
 
 
 async def assert_same_history(world, machine, words):

@@ -22,32 +22,26 @@ async def test_the_advised_command_lets_the_planner_add_groups_again(world):
 
 
 @pytest.mark.parametrize("lost", [1, 2])
-def test_a_leave_warns_only_if_a_target_has_no_leader(lost):
-    @in_world(groups=(1, 2), controllers=1, shards=2, preflight=True)
-    async def scenario(world):
-        await world.settle()
-        for process in world.of(1)[:lost]:
-            world.kill(process)
-        await asyncio.sleep(5)
-        result = await Console(world).type("admin", "leave", "2")
-        assert result.exit_code == 0 and (TARGET_IS_DOWN in result.stderr) == (lost == 2), result.output
-
-    scenario()
+@in_world(groups=(1, 2), controllers=1, shards=2, preflight=True)
+async def test_a_leave_warns_only_if_a_target_has_no_leader(world, *, lost):
+    await world.settle()
+    for process in world.of(1)[:lost]:
+        world.kill(process)
+    await asyncio.sleep(5)
+    result = await Console(world).type("admin", "leave", "2")
+    assert result.exit_code == 0 and (TARGET_IS_DOWN in result.stderr) == (lost == 2), result.output
 
 
 @pytest.mark.parametrize("lost", [1, 2])
-def test_a_move_and_its_dry_run_warn_only_if_the_target_has_no_leader(lost):
-    @in_world(groups=(1, 2), controllers=1, shards=2, preflight=True)
-    async def scenario(world):
-        await world.settle()
-        for process in world.of(1)[:lost]:
-            world.kill(process)
-        await asyncio.sleep(5)
-        for options in ["--dry-run"], []:
-            result = await Console(world).type("admin", "move", "2", "1", *options)
-            assert result.exit_code == 0 and (TARGET_IS_DOWN in result.stderr) == (lost == 2), result.output
-
-    scenario()
+@in_world(groups=(1, 2), controllers=1, shards=2, preflight=True)
+async def test_a_move_and_its_dry_run_warn_only_if_the_target_has_no_leader(world, *, lost):
+    await world.settle()
+    for process in world.of(1)[:lost]:
+        world.kill(process)
+    await asyncio.sleep(5)
+    for options in ["--dry-run"], []:
+        result = await Console(world).type("admin", "move", "2", "1", *options)
+        assert result.exit_code == 0 and (TARGET_IS_DOWN in result.stderr) == (lost == 2), result.output
 
 
 @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2, preflight=True)

@@ -186,37 +186,34 @@ async def test_a_move_from_a_leaving_group_is_undone_only_after_a_join(world):
 
 
 @pytest.mark.parametrize("keeps_running", [False, True])
-def test_everyone_finds_a_leaving_group_whose_replicas_were_all_replaced(keeps_running):
-    @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
-    async def scenario(world):
-        clerk, (old,) = world.clerk(10.0), world.of(2)
-        await run(world, "admin retain z")
-        await clerk.put("z", "before")
-        with held_moves():
-            await world.leave(2)
-            new = await replace(world, old)
-            if not keeps_running:
-                world.kill(old)
-            await world.restart(world.of(0)[0])
-            await asyncio.sleep(2)
-            assert await world.clerk(10.0).get("z") == b"before"
-            await clerk.put("z", "after")
-            async with await world.clerk(10.0).snapshot() as snapshot:
-                assert await snapshot.get("z") == b"after"
-            assert list((await run(world, "status"))["left"]["2"]["replicas"]) == [new.address]
-            with simulated_backups():
-                manifest = await Backup(world.controller, world._dialer, InMemory(), Random(1)).create()
-            assert manifest.groups.keys() == {1, 2}
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_everyone_finds_a_leaving_group_whose_replicas_were_all_replaced(world, *, keeps_running):
+    clerk, (old,) = world.clerk(10.0), world.of(2)
+    await run(world, "admin retain z")
+    await clerk.put("z", "before")
+    with held_moves():
+        await world.leave(2)
+        new = await replace(world, old)
+        if not keeps_running:
+            world.kill(old)
+        await world.restart(world.of(0)[0])
+        await asyncio.sleep(2)
+        assert await world.clerk(10.0).get("z") == b"before"
+        await clerk.put("z", "after")
+        async with await world.clerk(10.0).snapshot() as snapshot:
+            assert await snapshot.get("z") == b"after"
+        assert list((await run(world, "status"))["left"]["2"]["replicas"]) == [new.address]
+        with simulated_backups():
+            manifest = await Backup(world.controller, world._dialer, InMemory(), Random(1)).create()
+        assert manifest.groups.keys() == {1, 2}
 
-            world.kill(world.of(1)[0])  # Now nobody redirects a clerk.
-            assert await world.clerk(10.0).get("z") == b"after"
-            await world.start(world.of(1)[0])
-        left = (await run(world, "admin leave 2 --wait"))["left"]["2"]
-        assert not left["can_stop"] and left["retained_until_ms"], "only its retained changes are still needed"
-        world.kill(new)
-        assert await clerk.get("z") == b"after"
-
-    scenario()
+        world.kill(world.of(1)[0])  # Now nobody redirects a clerk.
+        assert await world.clerk(10.0).get("z") == b"after"
+        await world.start(world.of(1)[0])
+    left = (await run(world, "admin leave 2 --wait"))["left"]["2"]
+    assert not left["can_stop"] and left["retained_until_ms"], "only its retained changes are still needed"
+    world.kill(new)
+    assert await clerk.get("z") == b"after"
 
 
 @founded_by_an_earlier_release()

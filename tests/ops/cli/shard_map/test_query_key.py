@@ -53,30 +53,27 @@ async def test_a_binary_key_is_read_as_by_other_commands(world):
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-def test_a_moving_shard_is_shown_with_both_groups(leaves):
-    @two_groups
-    async def scenario(world):
-        await world.settle()
-        before = await world.config()
-        shard = before.lookup(b"")
-        source, target = world.of(shard.gid)[0].address, world.of(3 - shard.gid)[0].address
-        world.network.blocked_links = {(source, target), (target, source)}
-        change = ["leave", shard.gid] if leaves else ["move", shard.id, 3 - shard.gid]
-        await admin(world, *map(str, change))
-        await asyncio.sleep(1)
-        moving = await query(world, "--key", "")
-        assert moving["groups"] == {str(3 - shard.gid): [target]}
-        assert moving["moving_from"] == {"gid": shard.gid, "addresses": [source]}
-        line = f"shard {shard.id} is still moving from group {shard.gid} at {source}\n"
-        assert (await admin(world, "query", "--key", "")).stdout.endswith(line)
-        assert (await admin(world, "query", "--key", "", "--escaped")).stderr == line
-        earlier = await query(world, str(before.num), "--key", "")
-        assert earlier["groups"] == {str(shard.gid): [source]} and "moving_from" not in earlier
-        world.network.blocked_links = set()
-        await world.settle()
-        assert (await query(world, "--key", ""))["moving_from"] is None
-
-    scenario()
+@two_groups
+async def test_a_moving_shard_is_shown_with_both_groups(world, *, leaves):
+    await world.settle()
+    before = await world.config()
+    shard = before.lookup(b"")
+    source, target = world.of(shard.gid)[0].address, world.of(3 - shard.gid)[0].address
+    world.network.blocked_links = {(source, target), (target, source)}
+    change = ["leave", shard.gid] if leaves else ["move", shard.id, 3 - shard.gid]
+    await admin(world, *map(str, change))
+    await asyncio.sleep(1)
+    moving = await query(world, "--key", "")
+    assert moving["groups"] == {str(3 - shard.gid): [target]}
+    assert moving["moving_from"] == {"gid": shard.gid, "addresses": [source]}
+    line = f"shard {shard.id} is still moving from group {shard.gid} at {source}\n"
+    assert (await admin(world, "query", "--key", "")).stdout.endswith(line)
+    assert (await admin(world, "query", "--key", "", "--escaped")).stderr == line
+    earlier = await query(world, str(before.num), "--key", "")
+    assert earlier["groups"] == {str(shard.gid): [source]} and "moving_from" not in earlier
+    world.network.blocked_links = set()
+    await world.settle()
+    assert (await query(world, "--key", ""))["moving_from"] is None
 
 
 @two_groups

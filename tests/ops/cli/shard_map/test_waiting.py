@@ -12,7 +12,7 @@ from shardkv_ops.observe.collecting.overview import AwaitedShards
 from shardkv_ops.observe.diagnosing.migrations import MoveProgress, describe_migrations
 from tests.helpers.cases import cases
 from tests.ops.observe.statuses import overview_of
-from tests.sim import loop
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 
 SHARD_BYTES = 10**9
@@ -47,36 +47,30 @@ def overview_at(config: Config, copied: int):
     ("is_limited", "stalls_at", "is_served", "seconds"),
     cases([(False, 1000, True, 200), (True, 1000, False, 60), (False, 90, False, 150)], fast=2),
 )
-def test_only_the_default_timeout_starts_again_with_each_progress(
-    is_limited, stalls_at, is_served, seconds
+@in_world(groups=(1,), replicas=1, controllers=1, shards=4)
+async def test_only_the_default_timeout_starts_again_with_each_progress(
+    world, *, is_limited, stalls_at, is_served, seconds
 ) -> None:
-    @in_world(groups=(1,), replicas=1, controllers=1, shards=4)
-    async def scenario(world) -> None:
-        config, clock = await world.config(), asyncio.get_running_loop().time
-        began_at = clock()
+    config, clock = await world.config(), asyncio.get_running_loop().time
+    began_at = clock()
 
-        async def overview(timeout, with_sizes=True):
-            return overview_at(config, int(min(clock() - began_at, stalls_at) * 20e6))
+    async def overview(timeout, with_sizes=True):
+        return overview_at(config, int(min(clock() - began_at, stalls_at) * 20e6))
 
-        assert await is_served_within(overview, 60.0, is_limited) is is_served
-        assert clock() - began_at == pytest.approx(seconds, abs=2)
-
-    scenario()
+    assert await is_served_within(overview, 60.0, is_limited) is is_served
+    assert clock() - began_at == pytest.approx(seconds, abs=2)
 
 
-def test_the_time_left_includes_the_shards_that_wait_for_their_turn() -> None:
-    @in_world(groups=(1,), replicas=1, controllers=1, shards=4)
-    async def scenario(world) -> None:
-        config, now = await world.config(), 0
-        moves = MoveProgress(lambda: now)
-        for now in range(2):
-            moves.update(overview_at(config, now * 57_000))
-        assert moves.describe() == "about 0 % copied in all"
-        for now in range(10, 61, 10):
-            moves.update(overview_at(config, now * 20_000_000))
-        assert moves.describe() == "about 30 % copied and 140 s left in all"
-
-    scenario()
+@in_world(groups=(1,), replicas=1, controllers=1, shards=4)
+async def test_the_time_left_includes_the_shards_that_wait_for_their_turn(world) -> None:
+    config, now = await world.config(), 0
+    moves = MoveProgress(lambda: now)
+    for now in range(2):
+        moves.update(overview_at(config, now * 57_000))
+    assert moves.describe() == "about 0 % copied in all"
+    for now in range(10, 61, 10):
+        moves.update(overview_at(config, now * 20_000_000))
+    assert moves.describe() == "about 30 % copied and 140 s left in all"
 
 
 def moving(num, starts, copied):
@@ -90,20 +84,18 @@ def moving(num, starts, copied):
 
 
 @pytest.mark.parametrize(("arrives_at", "is_served", "seconds"), [(5, True, 5), (1000, False, 10)])
-def test_endless_other_moves_neither_prolong_a_wait_nor_hide_a_stuck_move(arrives_at, is_served, seconds):
-    async def scenario():
-        clock = asyncio.get_running_loop().time
-        began_at = clock()
+@in_virtual_time
+async def test_endless_other_moves_neither_prolong_a_wait_nor_hide_a_stuck_move(arrives_at, is_served, seconds):
+    clock = asyncio.get_running_loop().time
+    began_at = clock()
 
-        async def overview(timeout, with_sizes=True):
-            second = int(clock() - began_at)
-            own = {1: 0} if second < arrives_at else {}
-            return moving(1 + second, {1: b"", 2: b"g", 3: b"p"}, own | {2 + second % 2: second})
+    async def overview(timeout, with_sizes=True):
+        second = int(clock() - began_at)
+        own = {1: 0} if second < arrives_at else {}
+        return moving(1 + second, {1: b"", 2: b"g", 3: b"p"}, own | {2 + second % 2: second})
 
-        assert await is_served_within(overview, 10.0, is_limited=False) is is_served
-        assert clock() - began_at == pytest.approx(seconds, abs=2)
-
-    loop.run(scenario())
+    assert await is_served_within(overview, 10.0, is_limited=False) is is_served
+    assert clock() - began_at == pytest.approx(seconds, abs=2)
 
 
 @pytest.mark.parametrize(
