@@ -17,7 +17,7 @@ The held frames share the bucket's rate equally, as in processor sharing. So a c
 somebody else's bulk load.
 
 A migration holds no vote of two-phase commit, because the transaction's keys would stay locked in all its
-shards. The reply has the time of the hold instead. The clerk unlocks the keys, and then holds its caller.
+shards. The reply has the length of the delay instead. The clerk unlocks the keys, and then holds its caller.
 """
 
 import asyncio
@@ -140,7 +140,7 @@ class Bill(NamedTuple):
     price: float  # In seconds.
 
 
-class Hold(NamedTuple):
+class WriteDelay(NamedTuple):
     """Until when a reply waits for one bucket."""
 
     bucket: Bucket
@@ -169,8 +169,9 @@ class WriteThrottle(Service):
         self.held_seconds = dict.fromkeys(ThrottleReason, 0.0)
         self.rejections = dict.fromkeys(ThrottleReason, 0)
 
-    def admit(self, frame: bytes, header: FrameHeader) -> list[Hold]:  # Hot path: runs per unmerged frame.
-        """Charge a well-formed frame, and return the holds of its reply. Raises Busy instead of charging."""
+    # Hot path: runs per unmerged frame.
+    def admit(self, frame: bytes, header: FrameHeader) -> list[WriteDelay]:
+        """Charge a well-formed frame, and return the delays of its reply. Raises Busy instead of charging."""
         bills = [bill for meter in self._meters for bill in meter(frame, header)]
         if not bills:
             return []
@@ -181,7 +182,7 @@ class WriteThrottle(Service):
         # Most retries do not report their remaining time, and gRPC calls report it only if it is short.
         max_seconds = MAX_DEADLINE_SHARE * header.remaining_ms / 1000 or SHORT_WAIT_SECONDS
         waits = [(bucket, bucket.begin_wait(price, writer)) for bucket, price in bills]
-        return [Hold(bucket, self._now() + min(seconds, max_seconds)) for bucket, seconds in waits]
+        return [WriteDelay(bucket, self._now() + min(seconds, max_seconds)) for bucket, seconds in waits]
 
     def _rejection(self, bucket: Bucket, excess_seconds: float) -> Busy:
         self.rejections[bucket.reason] += 1
@@ -190,9 +191,9 @@ class WriteThrottle(Service):
         # The reason may end at any moment, so a long retry-after would fail calls needlessly.
         return Busy.after(text, min(excess_seconds, SHORT_WAIT_SECONDS))
 
-    async def hold_reply(self, holds: Iterable[Hold]) -> None:
-        """Wait after the frame's commit. The holds overlap with it and with each other."""
-        for bucket, until in holds:
+    async def delay_reply(self, delays: Iterable[WriteDelay]) -> None:
+        """Wait after the frame's commit. The delays overlap with it and with each other."""
+        for bucket, until in delays:
             began = self._now()
             if until <= began:
                 continue
@@ -202,9 +203,9 @@ class WriteThrottle(Service):
                     await bucket.lifted.wait()
             self.held_seconds[bucket.reason] += self._now() - began
 
-    def delegate(self, hold: Hold) -> float:
-        """Count a hold that the clerk will perform, and return its remaining seconds."""
-        bucket, until = hold
+    def delegate(self, delay: WriteDelay) -> float:
+        """Count a delay that the clerk will perform, and return its remaining seconds."""
+        bucket, until = delay
         seconds = max(0.0, until - self._now())
         if seconds:
             self._slowed_until[bucket.reason, bucket.shard] = until

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.server.contention.reservations import Waiters
 from shardkv.server.contention.turn_guards import Guards
-from shardkv.server.throttle import Bucket, Hold, ThrottleReason, WriteThrottle
+from shardkv.server.throttle import Bucket, ThrottleReason, WriteDelay, WriteThrottle
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc import held_calls
 from shardkv.wire.rpc.handshake import Authenticator
@@ -26,7 +26,7 @@ HOLD_SECONDS = 1.0
 
 async def throttled():
     until = asyncio.get_running_loop().time() + HOLD_SECONDS
-    await WriteThrottle([]).hold_reply([Hold(Bucket(ThrottleReason.MIGRATION), until)])
+    await WriteThrottle([]).delay_reply([WriteDelay(Bucket(ThrottleReason.MIGRATION), until)])
 
 
 async def guarded():

@@ -38,7 +38,7 @@ from shardkv_addons.backup.manifest import BackupError, Damaged, Manifest
 from shardkv_addons.backup.restoring.restore_point import RestorePoint, TargetTime, cluster_of
 from shardkv_addons.backup.restoring.restored_accounts import read_accounts
 from shardkv_addons.backup.retention import catalog
-from shardkv_addons.backup.retention.incident_holds import Hold, active_holds
+from shardkv_addons.backup.retention.incident_holds import RetentionHold, active_holds
 from shardkv_addons.backup.stores.clusters import cluster_labels
 from shardkv_addons.backup.stores.encryption import make_key_file, read_key_file
 from shardkv_addons.backup.stores.store import Store
@@ -235,7 +235,7 @@ class _ListedBackup:
 
     manifest: Manifest
     cluster_label: str
-    holds: list[Hold]
+    holds: list[RetentionHold]
     archived_until: str | None  # This is None if the archive has nothing after the backup.
     gaps: list[Gap]  # These lie before `archived_until`.
     final_gaps: list[Gap]  # Each of these lasts until the next backup that the archive continues.
@@ -325,7 +325,7 @@ def _describe_gap(gap: Gap) -> str:
     )
 
 
-def _describe_holds(holds: list[Hold]) -> str:
+def _describe_holds(holds: list[RetentionHold]) -> str:
     if not holds:
         return "-"
     left = format_duration(max(hold.seconds_left for hold in holds))

@@ -54,7 +54,7 @@ from shardkv_addons.backup.manifest import BackupError, Damaged, Manifest, manif
 from shardkv_addons.backup.retention import catalog
 from shardkv_addons.backup.retention.corrupt_backups import CorruptBackups
 from shardkv_addons.backup.retention.gc_lock import remove_abandoned_flags, schedule_lock
-from shardkv_addons.backup.retention.incident_holds import Holds
+from shardkv_addons.backup.retention.incident_holds import RetentionHolds
 from shardkv_addons.backup.source import wall_clocks
 from shardkv_addons.backup.stores.clusters import GroupIdentity, groups_of
 from shardkv_addons.backup.stores.store import Store, StoreFull, chunk_name
@@ -96,7 +96,7 @@ class Schedule:
         self._must_rewrite = False
         self._has_garbage = self.keep is not None  # An earlier run may have ended before its collection.
         self._blocking_flags: list[str] = []  # These pending backups have postponed the last collection.
-        self._holds = Holds(self.store, self._is_intact, self.on_note)
+        self._holds = RetentionHolds(self.store, self._is_intact, self.on_note)
         self._seen_groups: object = None  # The result of `_group_summary` at the start of the last run.
 
     async def run_once(self) -> None:

@@ -31,7 +31,7 @@ MAX_RECORD_BYTES = 4096  # A record is a small JSON object, so a larger one is c
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
+class RetentionHold:
     """The record of one incident's hold. The field names are its JSON keys."""
 
     backup: str
@@ -43,29 +43,29 @@ class Hold:
         return f"{self.backup} is held for another {left}, because {self.reason} after it was made"
 
 
-async def active_holds(store: Store) -> dict[str, list[Hold]]:
+async def active_holds(store: Store) -> dict[str, list[RetentionHold]]:
     """The holds that have not ended, by the id of their backup. Raises BackupError."""
-    by_backup: dict[str, list[Hold]] = {}
+    by_backup: dict[str, list[RetentionHold]] = {}
     for hold in (await _read_records(store)).values():
         if hold.seconds_left:
             by_backup.setdefault(hold.backup, []).append(hold)
     return by_backup
 
 
-async def _read_records(store: Store) -> dict[str, Hold]:
+async def _read_records(store: Store) -> dict[str, RetentionHold]:
     """The readable records of all clusters, by their names in the store."""
     records = {}
     for name in sorted([item.name async for item in store.list("holds/")]):
         # A truncated object in an encrypted store looks like an unencrypted one, which raises WrongKey.
         with suppress(Damaged, WrongKey, ValueError, KeyError, TypeError):
             body = parse_json(await store.get(name), MAX_RECORD_BYTES)
-            records[name] = Hold(
+            records[name] = RetentionHold(
                 check_text(body["backup"]), check_text(body["reason"]), check_integer(body["seconds_left"])
             )
     return records
 
 
-class Holds:
+class RetentionHolds:
     """Begins the holds of one cluster, and counts them down."""
 
     def __init__(
@@ -87,7 +87,7 @@ class Holds:
         own_records = {name for name, hold in stored.items() if hold.backup in ids}
         held = set()
         for name in sorted(by_name.keys() | own_records):
-            before = stored.get(name) or Hold("", by_name[name].reason, HOLD_SECONDS)
+            before = stored.get(name) or RetentionHold("", by_name[name].reason, HOLD_SECONDS)
             hold = replace(before, seconds_left=self._count_down(name, before.seconds_left))
             if hold.seconds_left:
                 if name in by_name:

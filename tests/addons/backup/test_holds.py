@@ -160,7 +160,7 @@ async def test_a_hold_outlasts_its_evidence_and_is_not_counted_down_by_another_c
     world.other_joins = [Claim(gid=2, joined=2, incarnation=2, lost=True)]
     await world.run()
     world.other_joins = []
-    of_other_cluster = incident_holds.Holds(world.store, None, None)
+    of_other_cluster = incident_holds.RetentionHolds(world.store, None, None)
     for pause in (0, WEEK_SECONDS):
         await asyncio.sleep(pause)
         assert not await of_other_cluster.update([], [])
@@ -210,7 +210,7 @@ async def test_a_group_that_once_seemed_lost_gets_a_whole_hold_when_it_is(joins_
     monkeypatch.setattr(incident_holds, "HOLD_SECONDS", 100)
     store, groups = InMemory(), {2: GroupBackup(1, 1, f"{2:016x}")}
     first, second = (Manifest(f"b{n}", "c", n, n, groups=groups) for n in (1, 2))
-    keeper = incident_holds.Holds(store, mock.AsyncMock(return_value=True), lambda note: None)
+    keeper = incident_holds.RetentionHolds(store, mock.AsyncMock(return_value=True), lambda note: None)
 
     async def held(backups, joins):
         return await keeper.update(await find_incidents(store, backups, joins, {}), backups)

@@ -47,9 +47,9 @@ class Leader:
     async def write(self, keys, frames=1, are_new=True):
         frame = frame_of([WITH_TTL] * keys)
         for _ in range(frames):
-            holds = self.throttle.admit(frame, read_header(frame))
+            delays = self.throttle.admit(frame, read_header(frame))
             self.machine.expiry.new_timers += keys if are_new else 0
-            await self.throttle.hold_reply(holds)
+            await self.throttle.delay_reply(delays)
 
 
 @pytest.mark.parametrize(

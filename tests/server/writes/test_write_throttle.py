@@ -38,7 +38,7 @@ class Leader:
         began = world_time()
         section = pack_section(7, session, 0, bytes([PUT]), [1], [key], [b"%8g" % price])
         frame = pack_frame(WRITE, 0, 0, [section], remaining_ms=int(1000 * remaining_seconds))
-        await self.throttle.hold_reply(self.throttle.admit(frame, read_header(frame)))
+        await self.throttle.delay_reply(self.throttle.admit(frame, read_header(frame)))
         return world_time() - began
 
     async def keep_writing(self, price, seconds, remaining_seconds):
