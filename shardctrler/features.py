@@ -19,6 +19,6 @@ WITHDRAWALS_LEVEL = 11  # Removed users and withdrawn secrets do not count towar
 # This level records that the cluster has risen, so that new groups begin at their level 15.
 RISEN_GROUPS_LEVEL = 12
 PROTECTION_LEVEL = 12  # A boundary that exists already can be protected from automatic merges.
-FLOOR = WITHDRAWALS_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
+MIN_LEVEL = WITHDRAWALS_LEVEL  # The highest level of the previous release. A leader below it rises by itself.
 LEVEL = RISEN_GROUPS_LEVEL  # The highest level that this release supports.
 NEWEST_FEATURES: tuple[str, ...] = ()  # What that level adds, for `shardkv status`.

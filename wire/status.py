@@ -496,7 +496,7 @@ class ReplicaStatus(Document):
     version: str = ""
     level: int = 0  # The feature level of the replica's state.
     knows_level: int = 0  # The newest feature level that the process supports.
-    floor_obstacles: list[str] = []  # The members that keep this leader below the floor of the feature levels.
+    floor_obstacles: list[str] = []  # The members that keep this leader below the minimum level.
     uptime_seconds: float = 0
     wall_ms: int = 0
     wall_ahead_ms: float = 0  # The reader sets this. In an overview, it is relative to the cluster's median.

@@ -5,9 +5,9 @@ state from the same log, and during a rolling upgrade old and new releases apply
 with a log entry, and the leader first polls the members for the levels that they support. `machine.py` lists
 the controllers' levels, and `wire/kv/features.py` lists those of a group.
 
-The *floor* is the newest level of the previous release, so rising to it rules out no supported rollback. A
-leader below the floor rises by itself, and rejects changes until then. Only the state machines still know lower
-levels, because they replay old entries. The controllers decide for the whole cluster when to go higher.
+The *minimum level* is the newest level of the previous release, so rising to it rules out no supported
+rollback. A leader below it rises by itself, and rejects changes until then. Only the state machines still know
+lower levels, because they replay old entries. The controllers decide for the whole cluster when to go higher.
 
 A level never rises past a member that replies with a lower one. A member that does not reply may be dead, or in
 the middle of a rollback. So it is skipped only for a level to which the cluster is committed anyway, and only
@@ -34,7 +34,7 @@ from shardkv.wire.util.tasks import cancel_and_wait
 log = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = (0.1, 1.0)  # The first and the longest delay between two polls. Writes may wait for them.
-RETRY_SECONDS = 0.1  # The retry-after of a call that is rejected below the floor.
+RETRY_SECONDS = 0.1  # The retry-after of a call that is rejected below the minimum level.
 
 
 class LevelUpgrader:
@@ -45,7 +45,7 @@ class LevelUpgrader:
         replica: Replica,
         dialer: Dialer,
         gid: int,
-        floor: int,
+        min_level: int,
         level: Callable[[], int],
         propose: Callable[[int], Awaitable[object]],
         prepare: Callable[[int], Awaitable[list[str]]] | None = None,
@@ -56,31 +56,31 @@ class LevelUpgrader:
         """
         self._replica, self._dialer, self._gid = replica, dialer, gid
         self._level, self._propose, self._prepare = level, propose, prepare
-        self.floor = floor
-        self._goal = floor
+        self.min_level = min_level
+        self._goal = min_level
         self._obstacles: list[str] = []  # What has ruled out the goal in the last poll.
         self._task: asyncio.Task[None] | None = None
 
-    def is_below_floor(self) -> bool:
+    def is_below_min_level(self) -> bool:
         """Whether this replica leads, and must reject changes. A follower redirects them instead."""
-        return self._level() < self.floor and self._replica.is_leader
+        return self._level() < self.min_level and self._replica.is_leader
 
-    def floor_obstacles(self) -> list[str]:
-        """Describe the members that keep this leader below the floor."""
-        return self._obstacles if self.is_below_floor() else []
+    def min_level_obstacles(self) -> list[str]:
+        """Describe the members that keep this leader below the minimum level."""
+        return self._obstacles if self.is_below_min_level() else []
 
-    def check_floor(self) -> None:
-        """Raise Busy if this replica leads below the floor."""
-        if self.is_below_floor():
-            reason = f"the replicas must first rise from feature level {self._level()} to {self.floor}"
+    def check_min_level(self) -> None:
+        """Raise Busy if this replica leads below the minimum level."""
+        if self.is_below_min_level():
+            reason = f"the replicas must first rise from feature level {self._level()} to {self.min_level}"
             raise Busy.after("; ".join([reason, *self._obstacles]), RETRY_SECONDS)
 
     def start_if_due(self, goal: int = 0) -> None:
-        """Keep polling until the level is the floor, or a higher `goal`, for which every member must reply.
+        """Keep polling until the level is the minimum, or a higher `goal`, for which every member must reply.
 
         Call this whenever the replica's state may have changed.
         """
-        self._goal = max(goal, self.floor)
+        self._goal = max(goal, self.min_level)
         if self._is_due() and (self._task is None or self._task.done()):
             self._task = asyncio.get_running_loop().create_task(self._keep_trying())
 
@@ -118,9 +118,9 @@ class LevelUpgrader:
     async def _keep_trying(self) -> None:
         backoff = BACKOFF_SECONDS[0]
         while self._is_due():
-            level = self.floor if self.is_below_floor() else self._goal
+            level = self.min_level if self.is_below_min_level() else self._goal
             try:
-                self._obstacles = await self.rise(level, may_skip=level == self.floor)
+                self._obstacles = await self.rise(level, may_skip=level == self.min_level)
             except RaftError as error:
                 log.debug("cannot rise to level %d now: %s", level, error)
             if self._level() < level:

@@ -49,7 +49,7 @@ class MarkedValues:
 
 
 async def find_marked_values(replica: Replica, machine: ShardMachine) -> MarkedValues:
-    """Search the data of a leader below the floor, which admits no writes. Raises RaftError."""
+    """Search the data of a leader below the minimum level, which admits no writes. Raises RaftError."""
     found = MarkedValues()
     # A prepared transaction may still commit before the rise.
     for participants in machine.participants.by_shard.values():

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from tests.sim.nodes.machine import older_release
 from tests.sim.world import in_world
 
@@ -34,7 +34,7 @@ async def test_the_callers_of_a_rate_limiter_share_their_commits(world):
     assert await last_index(world) - first_index < 200
 
 
-@pytest.mark.parametrize("level", [FLOOR, LEVEL])
+@pytest.mark.parametrize("level", [MIN_LEVEL, LEVEL])
 def test_a_pair_needs_one_commit(level):
     @older_release(level)
     @in_world(groups=[1], shards=1, controllers=1)

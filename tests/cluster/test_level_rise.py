@@ -45,7 +45,7 @@ class Upgrade:
         self.upgraded = set()  # The addresses at which a process starts with this release.
         self.type = Console(self.world).type
         for module in (features, feature_levels):  # A release need not add a level for the groups.
-            patch(module, "FLOOR", OLD[1])
+            patch(module, "MIN_LEVEL", OLD[1])
         patch(levels, "PROBATION_SECONDS", HOUR)
         patch(level_raiser, "POLL_SECONDS", 1.0)
         patch(level_raiser, "IDLE_SECONDS", HOUR)

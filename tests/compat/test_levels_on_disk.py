@@ -20,7 +20,7 @@ from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.state import commands, layout
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv_ops.process.directory import level_guard
 from shardkv_ops.process.directory.identity import Identity
 from shardkv_ops.process.directory.level_guard import LevelGuard, check_recorded_level
@@ -41,7 +41,7 @@ def test_the_last_release_rejects_the_directories_of_a_new_cluster(tmp_path_fact
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as cluster:
         cluster.run("put", "account", "trial")
         plan = cluster.cluster()
-        for process in [each for each in plan.processes if not each.gid or LEVEL > FLOOR]:
+        for process in [each for each in plan.processes if not each.gid or LEVEL > MIN_LEVEL]:
             plan.kill(process)  # So the level is only in the log.
             refused = run_with(code_of(LAST_RELEASE, tmp_path_factory), plan.command(process))
             assert refused.returncode == 1 and "start the newer version again" in refused.stderr
@@ -244,7 +244,7 @@ def test_this_version_rejects_the_level_of_a_later_one(gid: int, newest: int) ->
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(LEVEL == FLOOR, reason="the last release supports every level of the groups")
+@pytest.mark.skipif(LEVEL == MIN_LEVEL, reason="the last release supports every level of the groups")
 def test_an_older_version_cannot_join_a_group_whose_level_it_does_not_support(
     tmp_path_factory: pytest.TempPathFactory, tmp_path: Path
 ) -> None:

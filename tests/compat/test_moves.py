@@ -7,7 +7,7 @@ import pytest
 
 from bench.live import Appenders, LiveCluster
 from shardkv.server.migration.options import DEFAULT_OPTIONS
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import LAST_RELEASE, code_of
 
@@ -25,7 +25,7 @@ def test_a_shard_moves_in_both_directions_under_load(
         monkeypatch.delenv("PYTHONPATH")
         upgrade(cluster, {(2, 0)})
         cluster.run("admin", "raise-level", "2")
-        wait_for_levels(cluster, {"1": {FLOOR}, "2": {LEVEL}})
+        wait_for_levels(cluster, {"1": {MIN_LEVEL}, "2": {LEVEL}})
         for key in pairs:
             clerk.put(key, value, ttl=1000 if key.endswith(b"7") else None)
         appenders = Appenders(clerk, threads=1).start()

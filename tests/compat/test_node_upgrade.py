@@ -11,10 +11,10 @@ from threading import Event
 
 import pytest
 
-from shardkv.shardctrler.features import FLOOR as CONTROLLER_FLOOR
 from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
+from shardkv.shardctrler.features import MIN_LEVEL as CONTROLLER_MIN_LEVEL
 from shardkv.testing import SHARDKV
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import ROOT
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
@@ -24,7 +24,7 @@ from tests.ops.node.workload import KEYS
 
 PORTS = 23  # A node with one slot has this many.
 NODE_FILES = ["--tls-cert", "pki/127.0.0.1/node.pem", "--tls-key", "pki/127.0.0.1/node.key"]
-OLD_LEVELS = CONTROLLER_FLOOR, FLOOR
+OLD_LEVELS = CONTROLLER_MIN_LEVEL, MIN_LEVEL
 NEW_LEVELS = CONTROLLER_LEVEL, LEVEL
 # With this `sitecustomize`, the hour before the rise is over at once.
 SHORT_HOUR = """
@@ -36,10 +36,10 @@ levels.PROBATION_SECONDS = level_raiser.POLL_SECONDS = 1.0
 LOW_LEVELS = """
 from shardkv.shardctrler.server import ControllerServer
 initialize = ControllerServer._initialize
-def at_the_floor(self):
+def at_the_minimum_level(self):
     self._initial_settings.founder_level = self._initial_settings.level
     return initialize(self)
-ControllerServer._initialize = at_the_floor
+ControllerServer._initialize = at_the_minimum_level
 """
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400), pytest.mark.usefixtures("replicas_from_nursery")]
@@ -235,7 +235,9 @@ def test_nodes_roll_back_within_the_hour_and_under_a_hold_and_otherwise_rise(nod
     nodes.run(new, "admin", "check")
     status = nodes.settled_status(new, 3)
     # The controller blocks the rise. So do the node and its replica, if the groups have a new level.
-    assert levels_of(status) == OLD_LEVELS and len(status["levels"]["blockers"]) == (3 if LEVEL > FLOOR else 1)
+    assert levels_of(status) == OLD_LEVELS and len(status["levels"]["blockers"]) == (
+        3 if LEVEL > MIN_LEVEL else 1
+    )
     nodes.restart(0, hasty, commands=new)
     until(lambda: levels_of(nodes.settled_status(new, 3)) == NEW_LEVELS)
 
@@ -245,12 +247,14 @@ def test_nodes_roll_back_within_the_hour_and_under_a_hold_and_otherwise_rise(nod
     nodes.finish_workloads()
 
 
-@pytest.mark.skipif(LEVEL == FLOOR, reason="the last release supports every level of the groups")
-def test_a_cluster_below_the_floor_follows_the_manual_and_waits_for_its_last_node(nodes, old, new, tmp_path):
+@pytest.mark.skipif(LEVEL == MIN_LEVEL, reason="the last release supports every level of the groups")
+def test_a_cluster_below_the_minimum_level_follows_the_manual_and_waits_for_its_last_node(
+    nodes, old, new, tmp_path
+):
     nodes.found(customized(old, tmp_path / "low-levels", LOW_LEVELS))
     nodes.start_workload("old", old)
     nodes.start_proxy_workload(old)
-    until(lambda: levels_of(nodes.settled_status(new, 3)) == (CONTROLLER_FLOOR - 1, FLOOR - 1))
+    until(lambda: levels_of(nodes.settled_status(new, 3)) == (CONTROLLER_MIN_LEVEL - 1, MIN_LEVEL - 1))
 
     nodes.run(old, "admin", "raise-level")
     nodes.start_workload("new", new)

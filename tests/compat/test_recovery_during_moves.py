@@ -3,7 +3,7 @@
 import pytest
 
 from bench.live import LiveCluster
-from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.features import MIN_LEVEL
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import LAST_RELEASE, code_of
 from tests.helpers.waiting import until
@@ -33,7 +33,7 @@ def test_a_source_that_is_recovered_during_a_move_to_the_last_release_keeps_its_
     monkeypatch.setenv("PYTHONPATH", str(code_of(LAST_RELEASE, tmp_path_factory)))
     with LiveCluster(shards=1, controllers=1) as cluster, cluster.clerk() as clerk:
         monkeypatch.delenv("PYTHONPATH")
-        wait_for_levels(cluster, {"1": {FLOOR}, "2": {FLOOR}})
+        wait_for_levels(cluster, {"1": {MIN_LEVEL}, "2": {MIN_LEVEL}})
         upgrade(cluster, {(1, 0), (1, 1), (1, 2)})
         write(PAIRS)
         cluster.run("admin", "move-rate", "0.1")
@@ -59,6 +59,6 @@ def test_a_source_that_is_recovered_during_a_move_to_the_last_release_keeps_its_
         cluster.run("admin", "move-rate", "0")
         until(lambda: states(2) == {"SERVING"} and states(1) == {None}, seconds=30)
         assert dict(clerk.scan()) == PAIRS | later
-        assert {each["level"] for gid in (1, 2) for each in replicas(gid)} == {FLOOR}, (
+        assert {each["level"] for gid in (1, 2) for each in replicas(gid)} == {MIN_LEVEL}, (
             "a rollback is still possible"
         )

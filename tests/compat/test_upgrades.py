@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from bench.live import LiveCluster
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from tests.check.sources import ROOT
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import LAST_RELEASE, code_of, run_with
@@ -100,7 +100,7 @@ def test_old_clients_and_old_replicas_work_with_new_ones(
 
         upgrade(cluster, {(gid, index) for gid in range(3) for index in (1, 2)})
         work_with_both_clients("after")
-        wait_for_levels(cluster, {"1": {FLOOR}, "2": {FLOOR}})
+        wait_for_levels(cluster, {"1": {MIN_LEVEL}, "2": {MIN_LEVEL}})
         cluster.run("admin", "raise-level")
         wait_for_levels(cluster, {"1": {LEVEL}, "2": {LEVEL}})
         work_with_both_clients("raised")

@@ -14,7 +14,7 @@ from unittest import mock
 
 from shardkv.client.core.runtime.waiting import Wakeup
 from shardkv.raft.membership.reconfigure import transfer_leadership
-from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.features import MIN_LEVEL
 from tests.helpers.waiting import eventually
 from tests.majority.cells import LINK_BYTES_PER_SECOND, LOOKUP_SECONDS, Condition, Kind
 from tests.majority.cluster import Cluster
@@ -231,7 +231,7 @@ class SimulatedNodes(SimulatedCluster):
 
     async def _start_world(self) -> None:
         self.world = NodeWorld(SEED, Settings(auto="off", certificates=self.condition is Condition.EXPIRED))
-        older = {"level": FLOOR} if self.kind is Kind.UPGRADED else {}
+        older = {"level": MIN_LEVEL} if self.kind is Kind.UPGRADED else {}
         for _ in range(3):
             self.world.add_node(slots=2, **older)
 

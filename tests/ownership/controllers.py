@@ -86,7 +86,7 @@ class Controllers(Process):
     _on_claim = ControllerServer._on_claim
     _claim = ControllerServer._claim
     _is_new_cluster = ControllerServer._is_new_cluster
-    _upgrader = SimpleNamespace(check_floor=lambda: None)  # The controllers begin at the newest level.
+    _upgrader = SimpleNamespace(check_min_level=lambda: None)  # The controllers begin at the newest level.
     _on_rebuild = ControllerServer._on_rebuild
     _reject_if_lost = ControllerServer._reject_if_lost
 

@@ -35,7 +35,7 @@ from tests.ownership.process import OneAttemptClient, Process, address_of
 # Every timer of a stalled migration may have expired.
 OPTIONS = MigrationOptions(stuck_seconds=0, lost_poll_seconds=0, abandon_seconds=0)
 ADDRESS_TASKS = ("register", "relocate")  # No address ever changes here.
-NO_UPGRADE = SimpleNamespace(is_below_floor=lambda: False)  # Each group begins at the newest level.
+NO_UPGRADE = SimpleNamespace(is_below_min_level=lambda: False)  # Each group begins at the newest level.
 NO_SIZES = SimpleNamespace(outgoing=dict)
 
 _disks, _memories = table(), table()

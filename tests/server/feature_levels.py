@@ -9,7 +9,7 @@ from shardkv.server import feature_levels
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.group import GroupServer
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.features import FLOOR, LEVEL, Feature
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL, Feature
 from shardkv.wire.status import ReplicaStatus
 from tests.sim.world import Process, World
 
@@ -27,7 +27,7 @@ def supporting(level: int) -> Iterator[None]:
         mock.patch.object(
             GroupServer, "status", lambda *args: status(*args) | ReplicaStatus(knows_level=level)
         ),
-        mock.patch.object(feature_levels, "FLOOR", min(level, FLOOR)),
+        mock.patch.object(feature_levels, "MIN_LEVEL", min(level, MIN_LEVEL)),
     ):
         yield
 
@@ -38,7 +38,7 @@ async def settled_levels(world: World) -> set[int]:
 
 
 async def join_as_old_group(world: World, level: int) -> None:
-    """Create group 1 at this level, and restart its replicas as in an upgrade, which raises it to the floor."""
+    """Create group 1 at this level, and restart its replicas as in an upgrade, so that it rises."""
     with supporting(level):
         await world.join(1)
         assert await settled_levels(world) == {level}

@@ -143,8 +143,8 @@ def all_of(*methods: str) -> Callable[[str, Sample], bool]:
     return lambda method, sample: method in methods
 
 
-def raise_the_floor(process: Process, patch: Patch) -> None:
-    patch.setattr(process.group._upgrader, "floor", process.group.machine.level + 1)
+def raise_the_minimum_level(process: Process, patch: Patch) -> None:
+    patch.setattr(process.group._upgrader, "min_level", process.group.machine.level + 1)
 
 
 def named(wanted_method: str, name: str) -> Callable[[str, Sample], bool]:
@@ -174,7 +174,7 @@ CONDITIONS = {
         lambda method, sample: LEADER_CALLS(method, sample) or sample.name == "a first attempt",
         is_follower=True,
     ),
-    "below the floor": Condition(raise_the_floor, ALL_WRITES, Code.BUSY),
+    "below the minimum level": Condition(raise_the_minimum_level, ALL_WRITES, Code.BUSY),
     "low space": Condition(set_replica_property("has_space", False), ALL_WRITES, Status.OUT_OF_SPACE),
     "full quorum": Condition(fill_the_quorum, ALL_WRITES, Status.OUT_OF_SPACE),
     "backlog": Condition(delay_writes, ALL_WRITES, Code.BUSY),

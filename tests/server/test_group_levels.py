@@ -1,4 +1,4 @@
-"""A group rises to the floor by itself, begins at its cluster's level, and goes higher only on request."""
+"""A group reaches the minimum level by itself, begins at its cluster's, and goes higher only on request."""
 
 import asyncio
 from functools import partial
@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import ShardKVError
-from shardkv.server.feature_levels import CALLS_FROM_FLOOR
+from shardkv.server.feature_levels import CALLS_FROM_MIN_LEVEL
 from shardkv.server.group import GroupServer
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv.wire.status import ReplicaStatus
 from tests.helpers.cases import cases
 from tests.server.feature_levels import join_as_old_group, request_level, settled_levels, supporting
@@ -62,43 +62,45 @@ async def test_a_new_group_is_not_held_back_by_a_dead_member(world: World) -> No
 
 
 @in_empty_world()
-async def test_a_group_stays_at_the_floor_until_it_joins(world: World) -> None:
+async def test_a_group_stays_at_the_minimum_level_until_it_joins(world: World) -> None:
     await world.start_group(1)
-    assert await settled_levels(world) == {FLOOR}
+    assert await settled_levels(world) == {MIN_LEVEL}
     await world.join(1)
     assert await settled_levels(world) == {LEVEL}
 
 
 @in_empty_world()
-async def test_a_new_group_with_a_member_of_the_previous_release_serves_at_the_floor(world: World) -> None:
-    with members_supporting({3: FLOOR}):
+async def test_a_new_group_with_a_member_of_the_previous_release_serves_at_the_minimum_level(
+    world: World,
+) -> None:
+    with members_supporting({3: MIN_LEVEL}):
         await world.join(1)
         await world.clerk().put("a", "1")
-        assert await settled_levels(world) == {FLOOR}
+        assert await settled_levels(world) == {MIN_LEVEL}
 
 
 @founded_by_an_earlier_release()
 @in_world(groups=(1,), controllers=1, shards=2)
-async def test_a_new_group_or_disk_of_an_upgraded_cluster_stays_at_the_floor(world: World) -> None:
+async def test_a_new_group_or_disk_of_an_upgraded_cluster_stays_at_the_minimum_level(world: World) -> None:
     await world.join(2)
     await world.replace_disk(world.of(1)[0], 60.0)
     await world.settle()
-    assert await settled_levels(world) == running_levels(world, 2) == {FLOOR}
+    assert await settled_levels(world) == running_levels(world, 2) == {MIN_LEVEL}
 
 
 @in_empty_world()
 async def test_new_controllers_do_not_raise_the_groups_that_they_take_over(world: World) -> None:
-    with supporting(FLOOR):
+    with supporting(MIN_LEVEL):
         await world.join(1)
         await world.clerk().put("key", "value")
     await world.lose_group(0)
     assert (await Console(world).type("admin", "rebuild-map", "--yes")).exit_code == 0
     await world.settle()
-    assert await settled_levels(world) == {FLOOR}
+    assert await settled_levels(world) == {MIN_LEVEL}
 
 
 @pytest.mark.parametrize("level", cases([4, 0, 12], fast=1))
-def test_an_old_group_rises_to_the_floor_although_a_member_is_dead(level: int) -> None:
+def test_an_old_group_rises_to_the_minimum_level_although_a_member_is_dead(level: int) -> None:
     @in_empty_world()
     async def scenario(world: World) -> None:
         await stop_old_group(world, level)
@@ -108,10 +110,10 @@ def test_an_old_group_rises_to_the_floor_although_a_member_is_dead(level: int) -
                 await world.start(process)
         clerk = world.clerk()
         await clerk.put("new", "value", ttl=0.5)
-        assert (await world.leader(1)).group.machine.level == FLOOR
+        assert (await world.leader(1)).group.machine.level == MIN_LEVEL
         assert await clerk.get("old") == b"value"
         await world.start(dead)
-        assert await settled_levels(world) == {FLOOR}
+        assert await settled_levels(world) == {MIN_LEVEL}
 
     scenario()
 
@@ -126,13 +128,13 @@ async def test_a_group_rises_again_if_a_recovery_has_lost_the_entry(world: World
     lost_version = (await clerk.get_entry("old")).version
     await survivor.recover()
     await clerk.put("old", "new")
-    assert running_levels(world) == {FLOOR}
+    assert running_levels(world) == {MIN_LEVEL}
     assert (await clerk.get_entry("old")).version > lost_version
 
 
 @in_empty_world()
-async def test_a_shard_moves_between_the_floor_and_the_newest_level(world: World) -> None:
-    await join_as_old_group(world, FLOOR)
+async def test_a_shard_moves_between_the_minimum_level_and_the_newest_level(world: World) -> None:
+    await join_as_old_group(world, MIN_LEVEL)
     await world.join(2)
     clerk = world.clerk()
     for gid in 2, 1, 2:
@@ -142,14 +144,14 @@ async def test_a_shard_moves_between_the_floor_and_the_newest_level(world: World
         await world.settle()
         after = await clerk.get_entry("key")
         assert (after.value, after.version) == (before.value, before.version) and after.ttl > 900
-    assert (running_levels(world, 1), running_levels(world, 2)) == ({FLOOR}, {LEVEL})
+    assert (running_levels(world, 1), running_levels(world, 2)) == ({MIN_LEVEL}, {LEVEL})
 
 
 @in_empty_world()
 async def test_an_older_member_blocks_all_changes_and_is_named(world: World) -> None:
     await stop_old_group(world, 4)
     obstacle = f"the replica at {world.of(1)[2].address} runs an older version"
-    with members_supporting({3: FLOOR - 1}):
+    with members_supporting({3: MIN_LEVEL - 1}):
         await world.start_all()
         assert await settled_levels(world) == {4}
         leader, clerk = await world.leader(1), world.clerk(timeout=2.0)
@@ -158,7 +160,7 @@ async def test_an_older_member_blocks_all_changes_and_is_named(world: World) -> 
         assert await clerk.get("old") == b"value"
         with pytest.raises(ShardKVError, match=obstacle):
             await clerk.put("old", "changed")
-        for method in sorted(CALLS_FROM_FLOOR):
+        for method in sorted(CALLS_FROM_MIN_LEVEL):
             code, reason = parse_reply(await leader.group.handle(method, b""))
             assert code is Code.BUSY and obstacle in reason.decode(), method
         await world.split(1, b"m")
@@ -171,7 +173,7 @@ async def test_an_older_member_blocks_all_changes_and_is_named(world: World) -> 
         await asyncio.sleep(1)
     await waiting
     await world.settle()
-    assert await settled_levels(world) == {FLOOR} and not leader.group.status().floor_obstacles
+    assert await settled_levels(world) == {MIN_LEVEL} and not leader.group.status().floor_obstacles
 
 
 @in_empty_world()

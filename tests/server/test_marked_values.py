@@ -1,4 +1,4 @@
-"""The rise to the floor changes no value, not even one that looks as if it had a header."""
+"""The rise to the minimum level changes no value, not even one that looks as if it had a header."""
 
 import asyncio
 import tempfile
@@ -14,7 +14,7 @@ from shardkv.server import marked_values
 from shardkv.server.group import GroupServer
 from shardkv.state.values import HEADER, MARKER
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.features import MIN_LEVEL
 from shardkv.wire.status import ReplicaStatus
 from shardkv_addons.backup.creation.create import Backup
 from shardkv_addons.backup.restoring.restore import Restore
@@ -59,7 +59,7 @@ async def test_values_and_ttls_outlast_the_rise_a_restart_and_a_move(world):
     clerk = await fill_old_group(world)
     with mock.patch.object(marked_values, "PAGE_BYTES", 1):
         await upgrade(world)
-        assert await settled_levels(world) == {FLOOR}
+        assert await settled_levels(world) == {MIN_LEVEL}
     assert await clerk.multi_get(PAIRS) == PAIRS
 
     await upgrade(world)
@@ -80,10 +80,10 @@ async def test_an_older_member_holds_up_that_rise_and_the_status_names_the_keys(
         assert "the values of 'header', 'short', 'two headers', 'version' begin" in await obstacles(world)
         assert "runs an older version" in await obstacles(world)
         assert await clerk.multi_get(PAIRS) == PAIRS
-        for process in world.of(1):  # A target at the floor would misread the values.
+        for process in world.of(1):  # A target at the minimum level would misread the values.
             reply = await process.group.handle("shard.pull", pb.PullRequest(shard=1, gid=1).SerializeToString())
             assert parse_reply(reply)[0] is not Code.OK
-    assert await settled_levels(world) == {FLOOR}
+    assert await settled_levels(world) == {MIN_LEVEL}
     assert await clerk.multi_get(PAIRS) == PAIRS
 
 

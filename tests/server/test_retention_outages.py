@@ -64,7 +64,7 @@ async def join_and_ignore_the_rule(world: World) -> None:
 
 
 @in_world(groups=(1,), controllers=1, shards=1)
-async def test_a_group_that_has_joined_below_level_6_gets_the_rule_at_the_floor(world: World) -> None:
+async def test_a_group_that_has_joined_below_level_6_gets_the_rule_at_the_minimum_level(world: World) -> None:
     await join_and_ignore_the_rule(world)
     await restart_without_buffers(world)
     await asyncio.sleep(5)

@@ -64,7 +64,7 @@ async def test_only_a_backup_with_versions_has_the_new_format(world: World) -> N
     await clerk.put("a", "old")
     assert (await back_up()).format == FORMAT
     await world.crash_all()
-    await world.start_all()  # The group now rises to the floor.
+    await world.start_all()  # The group now rises to the minimum level.
     await clerk.put("b", imitation)
     manifest, pairs = await back_up(), [(b"a", b"old"), (b"b", imitation)]
     assert manifest.format == FORMAT_WITH_VERSIONS

@@ -3,14 +3,14 @@
 import contextlib
 from unittest import mock
 
-from shardkv.shardctrler.features import FLOOR, LEVEL
+from shardkv.shardctrler.features import LEVEL, MIN_LEVEL
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.status import ReplicaStatus
 
 
 @contextlib.contextmanager
-def founded_by_an_earlier_release(level=FLOOR):
-    """The cluster's first entry is that of a release with this level. It then rises to the floor."""
+def founded_by_an_earlier_release(level=MIN_LEVEL):
+    """The cluster's first entry is that of a release with this level. It then rises to the minimum level."""
     initialize = ControllerServer._initialize
 
     async def as_earlier_release(self):

@@ -21,7 +21,7 @@ class Leader:
     def __init__(self, preflight=lambda request: ""):
         self.proposals = []
         replica = replica_double(check_leader=lambda: None, now_ms=lambda: 0, propose=self._propose)
-        upgrader = double_of(LevelUpgrader, check_floor=lambda: None)
+        upgrader = double_of(LevelUpgrader, check_min_level=lambda: None)
         redistributor = double_of(Redistributor, add_placement=lambda request: None)
         host = double_of(ControllerHost, preflight=preflight, keeping_connected=nullcontext)
         gate = double_of(

@@ -1,4 +1,4 @@
-"""The controllers' feature level: that of a new cluster, and the rise to the floor under any fault."""
+"""The controllers' feature level: that of a new cluster, and the rise to the minimum level under any fault."""
 
 import asyncio
 import contextlib
@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
-from shardkv.shardctrler.features import FLOOR, LEVEL
+from shardkv.shardctrler.features import LEVEL, MIN_LEVEL
 from shardkv.wire.kv import features
 from tests.helpers.cases import cases
 from tests.shardctrler.older_controllers import controllers_supporting, founded_by_an_earlier_release
@@ -40,16 +40,16 @@ async def test_a_new_cluster_begins_at_the_newest_level(world: World) -> None:
 
 
 def test_a_new_cluster_waits_for_an_absent_controller_only_until_a_group_joins() -> None:
-    levels = {3: FLOOR}
+    levels = {3: MIN_LEVEL}
 
     @in_world(groups=(), controllers=3, replicas=1)
     async def scenario(world: World) -> None:
-        assert await settled_levels(world) == {FLOOR}
+        assert await settled_levels(world) == {MIN_LEVEL}
         await world.crash_all()
         for process in world.of(CONTROLLER)[:2]:
             await world.start(process)
         await world.start_group(1)
-        assert await settled_levels(world) == {FLOOR}, "it may be about to start with the previous release"
+        assert await settled_levels(world) == {MIN_LEVEL}, "it may be about to start with the previous release"
         await world.join(1)
         await world.clerk().put("a", "1")
         assert await settled_levels(world) == {LEVEL}
@@ -59,17 +59,19 @@ def test_a_new_cluster_waits_for_an_absent_controller_only_until_a_group_joins()
         scenario()
 
 
-@controllers_supporting({3: FLOOR})
+@controllers_supporting({3: MIN_LEVEL})
 @in_world(groups=(1,), controllers=3, replicas=1)
-async def test_a_new_cluster_with_a_controller_of_the_previous_release_stays_at_the_floor(world: World) -> None:
+async def test_a_new_cluster_with_a_controller_of_the_previous_release_stays_at_the_minimum_level(
+    world: World,
+) -> None:
     await world.clerk().put("a", "1")
-    assert await settled_levels(world) == {FLOOR}
-    assert world.of(1)[0].group.machine.level == features.FLOOR
+    assert await settled_levels(world) == {MIN_LEVEL}
+    assert world.of(1)[0].group.machine.level == features.MIN_LEVEL
 
 
 @founded_by_an_earlier_release(level=0)
-def test_controllers_below_the_floor_accept_no_change_until_no_member_is_older() -> None:
-    levels = {3: FLOOR - 1}
+def test_controllers_below_the_minimum_level_accept_no_change_until_no_member_is_older() -> None:
+    levels = {3: MIN_LEVEL - 1}
 
     @in_world(groups=(), controllers=3, replicas=1)
     async def scenario(world: World) -> None:
@@ -82,7 +84,7 @@ def test_controllers_below_the_floor_accept_no_change_until_no_member_is_older()
 
         world.kill(world.processes["ctl-3:1"])
         await world.split(1, b"\1")
-        assert await settled_levels(world) == {FLOOR}
+        assert await settled_levels(world) == {MIN_LEVEL}
         with pytest.raises(AdminRefused) as refused:
             await world.controller.admin(pb.AdminRequest(level=LEVEL), 60.0)
         assert refused.value.kind == "BadRequest"
@@ -116,12 +118,12 @@ def test_controllers_agree_while_the_level_rises_amid_crashes_and_new_members(se
         await asyncio.sleep(20.0)
         splitting.cancel()
         await asyncio.gather(splitting, return_exceptions=True)
-        assert await settled_levels(world) == {FLOOR}
+        assert await settled_levels(world) == {MIN_LEVEL}
         machines = [process.controller.machine for process in world.of(CONTROLLER)]
         assert len({machine.applied for machine in machines}) == 1
         assert len({machine.dump() for machine in machines}) == 1
         users = [change.user for change in machines[0].changes_since(0, 10_000, for_people=True)]
-        assert set(users[1:]) == {"ada"}, "no change was made below the floor"
+        assert set(users[1:]) == {"ada"}, "no change was made below the minimum level"
 
     with controllers_supporting(levels):
         scenario()

@@ -12,7 +12,7 @@ from shardkv.state import commands, layout, writes
 from shardkv.state.values import version_in
 from shardkv.state.writes import FrameWriter
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv.wire.kv.frames import APPEND, DELETE, IF_VERSION, PUT, TTL_VERSION, WITH_TTL
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import ANY_VERSION, pack_if_version
@@ -51,7 +51,7 @@ def random_frame(rng, machine, number):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("level", [5, FLOOR, LEVEL])
+@pytest.mark.parametrize("level", [5, MIN_LEVEL, LEVEL])
 @mock.patch.object(writes, "FRAME_BYTES", 1)
 def test_conditional_writes_do_the_same_together_as_one_by_one(level):
     rng, counts, batched = Random(level), Counter(), FrameWriter._if_all_versions
@@ -76,4 +76,4 @@ def test_conditional_writes_do_the_same_together_as_one_by_one(level):
         frame = random_frame(rng, together, number)
         for _ in range(rng.choice([1, 1, 1, 2])):  # A retry gets the recorded replies.
             log(frame)
-    assert counts[False] > 50 and (counts[True] > 50 or level < FLOOR)
+    assert counts[False] > 50 and (counts[True] > 50 or level < MIN_LEVEL)

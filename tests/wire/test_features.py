@@ -4,16 +4,16 @@ import re
 
 from shardkv.shardctrler import features as controller_features
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import FLOOR, FRAME_VERSIONS, LEVEL, RELEASE_LEVELS, Feature
+from shardkv.wire.kv.features import FRAME_VERSIONS, LEVEL, MIN_LEVEL, RELEASE_LEVELS, Feature
 from shardkv_ops.process.serving.version_check import PREVIOUS_RELEASE
 from tests.check.sources import ROOT
 
 
-def test_the_manual_lists_each_level_above_the_floor_with_its_release():
+def test_the_manual_lists_each_level_above_the_minimum_level_with_its_release():
     section = (ROOT / "docs/formats.md").read_text().partition("## Levels")[2].partition("\n## ")[0]
     rows = re.findall(r"(?m)^\| groups: (\d+) \| (\d+\.\d+) \|", section)
     documented = [(int(level), release) for level, release in rows]
-    assert documented == sorted({(each.level, each.release) for each in Feature if each.level > FLOOR})
+    assert documented == sorted({(each.level, each.release) for each in Feature if each.level > MIN_LEVEL})
 
 
 def test_released_levels_keep_their_meaning():
@@ -30,9 +30,9 @@ def test_levels_ascend_without_gaps_to_the_newest_frame_version():
 
 def test_a_new_level_of_the_groups_has_one_of_the_controllers():
     """Otherwise a group that joins during an upgrade would begin at the new level, and prevent a rollback."""
-    assert LEVEL == FLOOR or controller_features.LEVEL > controller_features.FLOOR
+    assert LEVEL == MIN_LEVEL or controller_features.LEVEL > controller_features.MIN_LEVEL
 
 
-def test_the_floor_is_the_level_of_the_previous_release():
-    assert RELEASE_LEVELS[".".join(map(str, PREVIOUS_RELEASE))] == FLOOR
-    assert FRAME_VERSIONS[FLOOR] == frames.VERSION, "the write path must postpone newer frames with NOT_YET"
+def test_the_minimum_level_is_the_level_of_the_previous_release():
+    assert RELEASE_LEVELS[".".join(map(str, PREVIOUS_RELEASE))] == MIN_LEVEL
+    assert FRAME_VERSIONS[MIN_LEVEL] == frames.VERSION, "the write path must postpone newer frames with NOT_YET"

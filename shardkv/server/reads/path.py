@@ -56,7 +56,7 @@ class ReadPath(Service):
         self._waiters, self._snapshots, self._gate = waiters, snapshots, gate
         self._read_slots = FairSlots(MAX_READS)
         self._reader = Reader(
-            machine, self._guard_read, replica.wall_ms, self._log_after, levels.is_below_floor
+            machine, self._guard_read, replica.wall_ms, self._log_after, levels.is_below_min_level
         )
         self.batched_gets = BatchedGets(replica, machine, limits, self._read_slots, self._get)
 

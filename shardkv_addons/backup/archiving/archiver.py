@@ -632,8 +632,8 @@ class Archiver:
     async def _read_clocks(self, addresses: tuple[str, ...]) -> int:
         """The group's cluster time.
 
-        A replica has none until it has risen to the floor, or replayed its log. If no other replies, this is
-        the median of their clocks and this machine's, so that one wrong clock does not matter.
+        A replica has none until it has risen to the minimum level, or replayed its log. If no other replies,
+        this is the median of their clocks and this machine's, so that one wrong clock does not matter.
         """
         own_ms = self._wall_ms()
         replies = await read_clocks(self._dialer, addresses)

@@ -1,6 +1,6 @@
 """Refuses to start a replica beside a member of a release from which there is no rolling upgrade.
 
-Such a member would keep the group below the floor of its feature levels, so that the group would accept no
+Such a member would keep the group below its minimum feature level, so that the group would accept no
 writes as soon as this replica led it (`shardctrler/upgrades/feature_levels.py`). The check precedes any change
 of the data directory, so the earlier release can be started on it again.
 """
@@ -35,14 +35,14 @@ async def check_member_versions(
 ) -> None:
     """Raise CannotStart if another member replies with a release before the previous one."""
     found = read_identity(directory, str(options.data.absolute()))
-    floor = controller_features.FLOOR if options.gid == CONTROLLER_GROUP else features.FLOOR
-    if found is not None and found.level > floor:
+    min_level = controller_features.MIN_LEVEL if options.gid == CONTROLLER_GROUP else features.MIN_LEVEL
+    if found is not None and found.level > min_level:
         return  # No earlier release can be a member at this level.
     login = NodeLogin(options.member, secrets)
     dialer = TcpDialer(options.cluster, certificates, login, FoundingId(options.founding))
     try:
         members = await _find_members(dialer, options)
-        await _check_members(dialer, options.gid, floor, sorted(set(members) - {options.address}))
+        await _check_members(dialer, options.gid, min_level, sorted(set(members) - {options.address}))
     finally:
         await dialer.close()
 
@@ -60,12 +60,14 @@ async def _find_members(dialer: Dialer, options: ProcessOptions) -> tuple[str, .
     return ()
 
 
-async def _check_members(dialer: Dialer, gid: int, floor: int, addresses: list[str]) -> None:
+async def _check_members(dialer: Dialer, gid: int, min_level: int, addresses: list[str]) -> None:
     statuses = await asyncio.gather(*(_status_at(dialer, gid, address) for address in addresses))
     previous = ".".join(map(str, PREVIOUS_RELEASE))
     for address, status in zip(addresses, statuses, strict=True):
         # A release need not add a level, and a source tree may report another version.
-        if status is not None and (status.knows_level < floor or _release(status.version) < PREVIOUS_RELEASE):
+        if status is not None and (
+            status.knows_level < min_level or _release(status.version) < PREVIOUS_RELEASE
+        ):
             raise CannotStart(
                 f"the replica at {address} runs a version before {previous}, from which there is no rolling "
                 f"upgrade. This replica's data is unchanged. Upgrade all servers to {previous} first, or stop "

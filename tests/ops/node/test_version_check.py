@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
-from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.features import MIN_LEVEL
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ReplicaStatus
 from shardkv_ops.process.directory.identity import CannotStart, Identity
@@ -26,7 +26,7 @@ FOUNDER = ProcessOptions(1, ("a:1", "b:1", "c:1"), Path("data"), "cluster", gid=
 LATER_MEMBER = replace(FOUNDER, replica=4, peers=(), joins_as="d:1")
 
 
-def running(version, level=FLOOR):
+def running(version, level=MIN_LEVEL):
     return ok_reply(ReplicaStatus(version=version, knows_level=level).encode())
 
 
@@ -74,10 +74,10 @@ async def test_a_recent_starting_or_dead_member_does_not_prevent_the_start(reply
 
 
 @in_virtual_time
-async def test_no_member_is_asked_above_the_floor():
-    await check(running("0.16.0"), level=FLOOR + 1)
+async def test_no_member_is_asked_above_the_minimum_level():
+    await check(running("0.16.0"), level=MIN_LEVEL + 1)
     with pytest.raises(CannotStart):
-        await check(running("0.16.0"), level=FLOOR)
+        await check(running("0.16.0"), level=MIN_LEVEL)
 
 
 @in_virtual_time

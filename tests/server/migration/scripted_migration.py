@@ -129,7 +129,7 @@ class Controllers:
 class Levels:
     """Stands in for the `LevelUpgrader`."""
 
-    def is_below_floor(self):
+    def is_below_min_level(self):
         return False
 
 

@@ -16,7 +16,7 @@ from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, RestoreLock, State
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.features import MIN_LEVEL
 from tests.doubles import replica_double
 from tests.server.migration.migration_sources import request_from
 from tests.server.migration.scripted_migration import Target, changes, not_ready
@@ -101,7 +101,7 @@ LAST_PULL = request_from(Cursor(JOURNAL)).SerializeToString()
 @in_virtual_time
 async def test_a_follower_redirects_only_the_pulls_of_the_journal():
     group = Source()
-    group.apply([commands.raise_level(FLOOR)])
+    group.apply([commands.raise_level(MIN_LEVEL)])
     service = service_for(group.machine, is_leader=False, leader_address="a:2")
     code, _ = parse_reply(await service.pull(request_from(Cursor(DATA)).SerializeToString()))
     assert code is Code.OK

@@ -7,7 +7,7 @@ from shardkv.server.migration import source
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.server.migration.ttls import add_ttls, remaining_ttls
 from shardkv.state.ownership import JOURNAL, Cursor
-from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.features import MIN_LEVEL
 from tests.server.migration.migration_sources import request_from
 from tests.state.expiring_group import Group
 from tests.state.one_machine import LOST, learn
@@ -31,8 +31,10 @@ def test_a_target_deducts_its_wait():
     assert remaining_ttls(pb.PullReply(left_ms=[5000, 0, 1000]), 2.0) == [3000, 0, 1]
 
 
-@pytest.mark.parametrize(("target_level", "expected"), [(FLOOR - 1, (False, FLOOR)), (FLOOR, (True, 0))])
-def test_a_source_serves_no_target_below_the_floor(target_level, expected):
+@pytest.mark.parametrize(
+    ("target_level", "expected"), [(MIN_LEVEL - 1, (False, MIN_LEVEL)), (MIN_LEVEL, (True, 0))]
+)
+def test_a_source_serves_no_target_below_the_minimum_level(target_level, expected):
     group = Group()
     group.do(learn(LOST))
     reply = source.pull(group.machine, request_from(Cursor(JOURNAL), level=target_level), DEFAULT_OPTIONS)

@@ -156,14 +156,14 @@ async def test_range_reads_and_comparisons_yield_once_their_shared_time_is_used_
 
 
 @pytest.mark.parametrize(
-    ("level", "is_below_floor", "status"),
+    ("level", "is_below_min_level", "status"),
     [(0, True, Status.NOT_YET), (0, False, Status.NO_VERSIONS), (6, True, Status.OK)],
 )
 @in_virtual_time
 async def test_a_comparison_of_versions_is_postponed_only_while_a_group_rises_to_them(
-    level, is_below_floor, status
+    level, is_below_min_level, status
 ):
-    reader = reader_of(OneReplica(level=level), is_below_floor=lambda: is_below_floor)
+    reader = reader_of(OneReplica(level=level), is_below_min_level=lambda: is_below_min_level)
     of_version, of_value = comparison((b"k", fingerprint_of_version(0))), comparison((b"k", None))
     frame = read_frame(read_section(COMPARE, [b"k"], of_version), read_section(COMPARE, [b"k"], of_value))
     assert statuses_in(await reader.read(frame)) == [status, Status.OK]
@@ -187,13 +187,15 @@ def test_a_validation_that_has_read_its_limit_leaves_the_other_reads_to_the_next
 
 
 @pytest.mark.parametrize(
-    ("level", "is_below_floor", "expected"),
+    ("level", "is_below_min_level", "expected"),
     [(0, True, Status.NOT_YET), (0, False, Status.OK), (Feature.VERSIONS.level, True, Status.OK)],
 )
 @in_virtual_time
-async def test_a_read_of_an_entry_waits_only_while_a_group_rises_to_versions(level, is_below_floor, expected):
+async def test_a_read_of_an_entry_waits_only_while_a_group_rises_to_versions(
+    level, is_below_min_level, expected
+):
     replica = OneReplica(PAIRS[:1], level=level)
-    reader = reader_of(replica, is_below_floor=lambda: is_below_floor)
+    reader = reader_of(replica, is_below_min_level=lambda: is_below_min_level)
     reply = await reader.read(read_frame(read_section(TTL, KEYS[:1], FOR_TRANSACTION)))
     assert statuses_in(reply) == [expected]
 
@@ -201,6 +203,6 @@ async def test_a_read_of_an_entry_waits_only_while_a_group_rises_to_versions(lev
 @pytest.mark.parametrize(("level", "expected"), [(13, Status.NOT_YET), (Feature.TOUCHES.level, Status.OK)])
 @in_virtual_time
 async def test_a_read_for_watch_waits_while_a_group_rises_to_touches(level, expected):
-    reader = reader_of(OneReplica(PAIRS[:1], level=level), is_below_floor=lambda: True)
+    reader = reader_of(OneReplica(PAIRS[:1], level=level), is_below_min_level=lambda: True)
     reply = await reader.read(read_frame(read_section(TTL, KEYS[:1], FOR_WATCH)))
     assert statuses_in(reply) == [expected]

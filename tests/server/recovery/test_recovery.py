@@ -20,7 +20,7 @@ from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.state import commands
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv.wire.status import START_SECONDS
 from tests.gateway.grpc_world import FrontEnd, RpcFailure, identity, service_at
 from tests.helpers.cases import cases
@@ -149,7 +149,7 @@ MISSED = {
 }
 
 
-@pytest.mark.parametrize("level", cases([LEVEL, FLOOR], fast=1))
+@pytest.mark.parametrize("level", cases([LEVEL, MIN_LEVEL], fast=1))
 @pytest.mark.parametrize("name", cases(list(MISSED), fast=2))
 def test_each_key_has_its_newest_surviving_value(name, level):
     gids, missed, low, high, needs_operator = MISSED[name]
@@ -175,7 +175,7 @@ def test_each_key_has_its_newest_surviving_value(name, level):
 # ---- Copies in progress
 
 
-@pytest.mark.parametrize("level", cases([LEVEL, FLOOR], fast=1))
+@pytest.mark.parametrize("level", cases([LEVEL, MIN_LEVEL], fast=1))
 @pytest.mark.parametrize("phase", cases(["data", "journal"], fast=1))
 @pytest.mark.parametrize("has_lost_move", cases([False, True], fast=1))
 def test_a_copy_from_before_the_recovery_starts_again(level, phase, has_lost_move):
@@ -664,7 +664,7 @@ async def test_an_interrupted_reassignment_is_reported_and_can_be_repeated(site)
     await site.assert_one_owner()
 
 
-@pytest.mark.parametrize("level", cases([FLOOR, LEVEL], fast=1))
+@pytest.mark.parametrize("level", cases([MIN_LEVEL, LEVEL], fast=1))
 def test_a_group_that_is_recovered_from_before_a_reassignment_keeps_its_copy(level):
     async def scenario(site):
         survivors = [Survivor(site.world, 1) for _ in range(2)]

@@ -23,7 +23,7 @@ from shardkv.server.writes.large_writes import (
 )
 from shardkv.server.writes.path import WritePath
 from shardkv.wire.kv import frames, transactions
-from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.features import MIN_LEVEL
 from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WRITE, Limits, Status
 from shardkv.wire.kv.transactions import MAX_PARTS, Body
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
@@ -128,7 +128,7 @@ class Server(OneReplica):
             self,
             self.machine,
             Limits(),
-            SimpleNamespace(floor=FLOOR),
+            SimpleNamespace(min_level=MIN_LEVEL),
             full_quorum,
             waiters,
             queues,

@@ -15,7 +15,7 @@ from functools import cache, lru_cache
 
 from shardkv.raft.protocol.space import Space
 from shardkv.server import feature_levels
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv_ops.node.agent import NodeAgent
 from shardkv_ops.process.directory.identity import CannotStart, Identity
 from shardkv_ops.process.file_names import IDENTITY
@@ -226,16 +226,16 @@ def _modules_with_level():
 def older_release(level):
     """Let the product support only this feature level of groups. It also decorates a function.
 
-    Replicas that start meanwhile keep it as their floor, if it is lower, until they restart.
+    Replicas that start meanwhile keep it as their minimum level, if it is lower, until they restart.
     """
     before = [(module, module.LEVEL) for module in _modules_with_level()]
     for module, _ in before:
         module.LEVEL = level
-    floor, feature_levels.FLOOR = feature_levels.FLOOR, min(level, FLOOR)
+    min_level, feature_levels.MIN_LEVEL = feature_levels.MIN_LEVEL, min(level, MIN_LEVEL)
     try:
         yield
     finally:
-        feature_levels.FLOOR = floor
+        feature_levels.MIN_LEVEL = min_level
         for module, value in before:
             module.LEVEL = value
 

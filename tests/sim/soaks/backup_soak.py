@@ -26,7 +26,7 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.cluster_time import service as cluster_time
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
-from shardkv.wire.kv.features import FLOOR, LEVEL, Feature
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL, Feature
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv_addons.backup.archiving.archiver import Archiver
 from shardkv_addons.backup.creation.create import Backup
@@ -572,8 +572,8 @@ def run_seed(seed: int) -> Counter[str]:
             counts = await Scenario(seed).run()
         return counts + await ArchiveEnds(seed).run()
 
-    # Below the floor, the groups stand for an older release, whose shards could still move.
-    moves_allowed = mock.patch("shardkv.server.migration.source.FLOOR", min(level_of(seed), FLOOR))
+    # Below the minimum level, the groups stand for an older release, whose shards could still move.
+    moves_allowed = mock.patch("shardkv.server.migration.source.MIN_LEVEL", min(level_of(seed), MIN_LEVEL))
     with loop.logging_disabled(), simulated_backups(), supporting(level_of(seed)), moves_allowed:
         return loop.run(run(), seed=seed)
 

@@ -26,7 +26,7 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, State
-from shardkv.wire.kv.features import FLOOR
+from shardkv.wire.kv.features import MIN_LEVEL
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv_addons.backup.archiving.archiver import Archiver
 from shardkv_addons.backup.creation.create import Backup
@@ -111,7 +111,7 @@ class Scenario:
     async def _found_cluster(self) -> None:
         world, rng = self.world, self.rng
         await world.start_all()
-        with older_release(FLOOR) if rng.random() < 0.3 else nullcontext():
+        with older_release(MIN_LEVEL) if rng.random() < 0.3 else nullcontext():
             await world.join(*GROUPS)
             await world.settle()
             await world.wait_for_levels()

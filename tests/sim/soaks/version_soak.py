@@ -18,7 +18,7 @@ from unittest import mock
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import change_buffer, change_log_reader
 from shardkv.wire.calls import Code, Unreachable
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv_addons.backup.creation.create import Backup
 from shardkv_addons.backup.restoring.restore import Restore
 from tests.addons.backup.in_memory import InMemory
@@ -82,7 +82,7 @@ class Scenario:
         await world.start_all()
         has_old_groups = self.seed % 3 != 0
         if has_old_groups:
-            with older_release(FLOOR):
+            with older_release(MIN_LEVEL):
                 await world.join(*rng.choice([[1], [1, 2]]))
                 await world.settle()
                 await world.wait_for_levels()

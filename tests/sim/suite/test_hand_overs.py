@@ -10,7 +10,7 @@ from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.state.codec import items_of, put_items
 from shardkv.state.values import HEADER, HEADER_BYTES, MARKER
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from tests.sim import loop
 from tests.sim.checks.hand_overs import HandOvers
 from tests.sim.faults.holds import Decisions, Place
@@ -51,7 +51,7 @@ async def move_a_shard(migration: MigrationOptions) -> Counter[str]:
     return hand_overs.counts + world.tables
 
 
-@pytest.mark.parametrize(("migration", "level"), [(TABLES, LEVEL), (PAGES, LEVEL), (PAGES, FLOOR)])
+@pytest.mark.parametrize(("migration", "level"), [(TABLES, LEVEL), (PAGES, LEVEL), (PAGES, MIN_LEVEL)])
 def test_a_correct_migration_is_compared_and_accepted(migration, level):
     with older_release(level):
         counts = loop.run(move_a_shard(migration))

@@ -14,7 +14,7 @@ from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.features import FLOOR, LEVEL
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from tests.cluster.sharded_data import all_there, fill
 from tests.helpers.cases import cases
 from tests.helpers.runners import run_with
@@ -265,12 +265,12 @@ async def test_a_group_checks_the_version_of_a_replica_that_starts_late_before_i
 @with_nodes()
 async def test_a_group_on_old_and_new_nodes_begins_at_the_level_that_all_know(world):
     keys = await fill(world)
-    await add_nodes(world, 1, level=FLOOR, start_seconds=3.0)
+    await add_nodes(world, 1, level=MIN_LEVEL, start_seconds=3.0)
     await add_nodes(world, 1, 1)
     await world.resume()
     await world.until(lambda: joined(world) == 2)
     await world.rest()
-    assert leader(world, 2).group.machine.level == FLOOR and not kept(world)
+    assert leader(world, 2).group.machine.level == MIN_LEVEL and not kept(world)
     await all_there(world, keys)
 
 

@@ -12,7 +12,7 @@ from shardkv.client.errors import ChangesLost
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.features import FLOOR
+from shardkv.shardctrler.features import MIN_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.server import OPTIONS
 from shardkv.shardctrler.shard_map import Group
@@ -218,7 +218,7 @@ async def test_everyone_finds_a_leaving_group_whose_replicas_were_all_replaced(w
 
 @founded_by_an_earlier_release()
 @in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
-async def test_the_controllers_follow_the_new_addresses_at_the_floor(world):
+async def test_the_controllers_follow_the_new_addresses_at_the_minimum_level(world):
     machine, (first, second, third) = world.of(0)[0].controller.machine, world.of(2)
     with held_moves():
         await world.leave(2)
@@ -226,9 +226,9 @@ async def test_the_controllers_follow_the_new_addresses_at_the_floor(world):
         world.kill(first)
         await run(world, f"admin transfer-leader 2 {new.replica}")
         await world.clerk(10.0).put("z", "v")
-        assert machine.level == FLOOR and not (await run(world, "status"))["problems"]
+        assert machine.level == MIN_LEVEL and not (await run(world, "status"))["problems"]
         newer = await replace(world, second)
-        assert machine.level == FLOOR
+        assert machine.level == MIN_LEVEL
         assert set(machine.known_groups[2].addresses) == {third.address, new.address, newer.address}
 
 
