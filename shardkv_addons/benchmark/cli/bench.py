@@ -20,9 +20,9 @@ from shardkv.shardctrler.shard_map import Config, quote_key
 from shardkv.wire.kv.frames import MAX_VALUE_BYTES
 from shardkv.wire.util.extras import install_advice
 from shardkv.wire.util.text import format_size, plural
-from shardkv_addons.benchmark.boundaries import remove_boundaries
+from shardkv_ops.admin.shard_map.temporary_boundaries import remove_boundaries
 from shardkv_addons.benchmark.cli.bench_compare import compare_runs
-from shardkv_addons.benchmark.cli.bench_map import following_map
+from shardkv_ops.admin.shard_map.following import following_map
 from shardkv_addons.benchmark.cli.bench_view import IntervalLines, LiveView
 from shardkv_addons.benchmark.driver import LoadPlan
 from shardkv_addons.benchmark.idle_groups import explain_idle_groups, explain_uneven_load

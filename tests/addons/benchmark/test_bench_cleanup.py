@@ -11,7 +11,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.split_keys import has_sequential_keys
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config
-from shardkv_addons.benchmark.boundaries import MAX_MIGRATED_KEYS, remove_boundaries
+from shardkv_ops.admin.shard_map.temporary_boundaries import MAX_MIGRATED_KEYS, remove_boundaries
 from shardkv_addons.benchmark.cli.bench_view import LiveView
 from shardkv_addons.benchmark.driver import _async_operations, _blocking_operations, clear
 from shardkv_addons.benchmark.workload import (

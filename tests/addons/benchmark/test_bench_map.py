@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from shardkv.shardctrler.client import ControllerClient
-from shardkv_addons.benchmark.cli.bench_map import MapFollower
+from shardkv_ops.admin.shard_map.following import MapFollower
 from shardkv_addons.benchmark.results import SeenConfig
 from shardkv_ops.admin.session import Session
 from tests.sim.environment.network import SimDialer
