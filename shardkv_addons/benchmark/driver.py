@@ -21,13 +21,17 @@ from operator import length_hint
 from random import Random
 from typing import Any
 
-from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
-from shardkv.client._async.transactions import AsyncTransaction
-from shardkv.client._sync.transactions import Transaction
+from shardkv import (
+    AsyncAtomic,
+    AsyncShardClerk,
+    AsyncTransaction,
+    Atomic,
+    ShardClerk,
+    ShardKVError,
+    Transaction,
+)
 from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import reason_of
-from shardkv.client.txn.atomic import AtomicBuilderT
-from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
 from shardkv_addons.benchmark.results import INTERVAL_SECONDS, Histogram, Interval
 from shardkv_addons.benchmark.threads import CallerThreads
 from shardkv_addons.benchmark.work import Work, total_work, work_functions
@@ -56,8 +60,9 @@ from shardkv_addons.benchmark.workload import (
 )
 
 Emit = Callable[[int, Interval], None]
-Locate = Callable[[bytes], tuple[ShardId, Gid] | None]  # See `Router.peek`.
+Locate = Callable[[bytes], tuple[int, int] | None]  # A key's shard and group, as from `Router.peek`.
 
+UNKNOWN_GROUP = 0  # An operation counts for this group if the clerk is just changing its map.
 FIRST_CALLERS = 64  # An open loop begins with this many callers.
 ADDED_CALLERS = 2  # Each caller that finds no other one free adds this many, so their number can double.
 LATE_SECONDS = 0.02  # A report that is later than this leaves a part of the operations to the next interval.
@@ -88,7 +93,7 @@ class Recorder:
         self._replies_before: Counter[int] = Counter()
         self._current = Interval()
         # Callers append each latency to the list for its kind of operation and its group.
-        self.latencies = [defaultdict[Gid, list[float]](list) for _ in KINDS]
+        self.latencies = [defaultdict[int, list[float]](list) for _ in KINDS]
         self.work: list[Work] = []  # Callers append the work of each operation.
         self.measured_from = 0.0
         self._index = 0  # That of the current interval.
@@ -233,7 +238,7 @@ async def drive(
                 continue
             if due >= measured_from:
                 place = locate(key)
-                latencies[kind][place[1] if place else NO_GROUP].append(clock() - due)
+                latencies[kind][place[1] if place else UNKNOWN_GROUP].append(clock() - due)
                 work.append(work_of[kind](key, result))
             if kind == INSERT:
                 source.record_insert(key)
@@ -325,9 +330,9 @@ def balances_after_transfer(
     return {key: b"%d" % amount for key, amount in amounts.items()}
 
 
-def build_transaction(
-    steps: AtomicBuilderT, source: OperationGenerator, key: bytes, other: bytes
-) -> AtomicBuilderT:  # Hot path: runs per transaction.
+def build_transaction[Steps: (AsyncAtomic, Atomic)](
+    steps: Steps, source: OperationGenerator, key: bytes, other: bytes
+) -> Steps:  # Hot path: runs per transaction.
     """Build a transaction with one comparison and one write next to each of two keys, which may be equal."""
     steps.expect(compared_keys(key)[0], source.known_value(key))
     steps.expect(compared_keys(other)[1], source.known_value(other))
@@ -377,7 +382,7 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
             return True
         if due >= schedule.measured_from:
             place = locate(key)
-            recorder.latencies[kind][place[1] if place else NO_GROUP].append(clock() - due)
+            recorder.latencies[kind][place[1] if place else UNKNOWN_GROUP].append(clock() - due)
             work.append(work_of[kind](key, result))
         if kind == INSERT:
             source.record_insert(key)

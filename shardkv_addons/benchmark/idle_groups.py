@@ -4,7 +4,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 
-from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv import ShardMap
 from shardkv_addons.benchmark.results import RunResults
 from shardkv_addons.benchmark.workload import SPREAD, Workload
 
@@ -12,7 +12,7 @@ MAX_EXCESS = 0.15  # A load is uneven if a group has this much more than an equa
 NOISE_DEVIATIONS = 4  # In a short run, the excess must also be this many standard deviations.
 
 
-def explain_uneven_load(results: RunResults, workload: Workload, config: Config) -> list[str]:
+def explain_uneven_load(results: RunResults, workload: Workload, shard_map: ShardMap) -> list[str]:
     """Return a line if the groups that served operations had different shares of them."""
     shares = {gid: share for gid, share in results.group_shares().items() if share}
     operations = results.total().operations
@@ -21,7 +21,7 @@ def explain_uneven_load(results: RunResults, workload: Workload, config: Config)
     noise = NOISE_DEVIATIONS * math.sqrt((len(shares) - 1) / operations)
     if _excess(shares) <= max(MAX_EXCESS, noise):
         return []
-    key_counts = Counter(config.lookup(key).gid for key in workload.sample_keys())
+    key_counts = Counter(shard_map.shard_for(key).gid for key in workload.sample_keys())
     if _excess(key_counts) <= MAX_EXCESS:
         reason = "Either the map has changed during the run, or a group has failed"
         if workload.distribution != "uniform":
@@ -42,21 +42,21 @@ def explain_uneven_load(results: RunResults, workload: Workload, config: Config)
     return [f"the load was uneven ({listed}), so the figures may understate what the groups can do. {reason}"]
 
 
-def _excess(amounts: Mapping[Gid, float]) -> float:
+def _excess(amounts: Mapping[int, float]) -> float:
     """By which fraction the largest amount exceeds the mean."""
     return max(amounts.values()) * len(amounts) / sum(amounts.values()) - 1
 
 
-def explain_idle_groups(results: RunResults, workload: Workload, config: Config) -> list[str]:
-    """Return one line for each reason why groups were idle. `config` is the map at the start of the run."""
+def explain_idle_groups(results: RunResults, workload: Workload, shard_map: ShardMap) -> list[str]:
+    """Return one line for each reason why groups were idle. `shard_map` is from the start of the run."""
     idle = [gid for gid, share in results.group_shares().items() if not share]
     if not idle or not results.total().operations:
         return []
-    key_owners = {config.lookup(key).gid for key in workload.sample_keys()}
-    shard_counts = config.counts()
-    by_reason = defaultdict[str, list[Gid]](list)
+    key_owners = {shard_map.shard_for(key).gid for key in workload.sample_keys()}
+    shard_owners = {shard.gid for shard in shard_map.shards}
+    by_reason = defaultdict[str, list[int]](list)
     for gid in idle:
-        if not shard_counts.get(gid):
+        if gid not in shard_owners:
             reason = "no shard was there. `shardkv admin rebalance` gives every group one"
         elif gid in key_owners and results.total().errors:
             reason = "operations have failed. `shardkv status` shows whether a group is down"
@@ -79,5 +79,5 @@ def explain_idle_groups(results: RunResults, workload: Workload, config: Config)
     return [f"{_name(gids)} served no operations: {reason}" for reason, gids in by_reason.items()]
 
 
-def _name(gids: list[Gid]) -> str:
+def _name(gids: list[int]) -> str:
     return f"group {gids[0]}" if len(gids) == 1 else f"groups {', '.join(map(str, gids))}"

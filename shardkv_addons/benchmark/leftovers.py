@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
-from shardkv.client import AsyncShardClerk
+from shardkv import AsyncShardClerk
 from shardkv_addons.benchmark.driver import delete_all
 from shardkv_addons.benchmark.workload import SHAPE_PATTERNS, is_lookalike
 

@@ -14,6 +14,7 @@ others.
 """
 
 import asyncio
+import logging
 import multiprocessing
 import os
 import random
@@ -29,16 +30,24 @@ from typing import Any
 
 import uvloop
 
-from shardkv.client import AsyncShardClerk, DeadlineExceeded, ShardClerk, ShardKVError, Unavailable
-from shardkv.client.core.transport import slow_calls
+from shardkv import (
+    AsyncShardClerk,
+    DeadlineExceeded,
+    Login,
+    Operator,
+    ShardClerk,
+    ShardKVError,
+    Tls,
+    Unavailable,
+)
 from shardkv.client.errors import reason_of, with_reason
 from shardkv.client.internal import router_of
-from shardkv.wire.security.auth import Login, Operator
-from shardkv.wire.security.tls import Tls
 from shardkv_addons.benchmark import driver
 from shardkv_addons.benchmark.driver import LoadPlan, Recorder
 from shardkv_addons.benchmark.results import Interval, RunResults
 from shardkv_addons.benchmark.workload import PHASE_OFFSETS, OperationGenerator, Workload
+
+slow_calls_log = logging.getLogger("shardkv.client.transport.slow_calls")
 
 # The number of concurrent puts per worker while it preloads keys.
 PRELOAD_CONCURRENCY = 500
@@ -224,7 +233,7 @@ def _end_with_parent() -> None:
 
 def _work(job: Job, number: int, pipe: Connection[Any, Any]) -> None:
     threading.Thread(target=_end_with_parent, daemon=True).start()
-    slow_calls.log.disabled = True  # A benchmark overloads the cluster on purpose.
+    slow_calls_log.disabled = True  # A benchmark overloads the cluster on purpose.
     try:
         work = _with_threads if job.blocking else _with_tasks
         pipe.send(("done", work(job, number, pipe)))

@@ -14,7 +14,6 @@ from datetime import UTC, datetime, timedelta
 from itertools import accumulate
 from random import Random
 
-from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.kv.frames import after_prefix
 
 # ---- Keys
@@ -237,17 +236,17 @@ class Workload:
     prefix: bytes = b""  # All keys and all reads are below this prefix.
     insert_offset: int = 0  # Inserts skip this many numbers after those of the `keys`.
     # After `spread_over`, the keys take turns in having these beginnings, each of which belongs to this group.
-    placement: tuple[tuple[bytes, Gid], ...] = field(default=(), repr=False)
+    placement: tuple[tuple[bytes, int], ...] = field(default=(), repr=False)
 
-    def spread_over(self, config: Config) -> Workload:
+    def spread_over(self, group_of: Callable[[bytes], int]) -> Workload:
         """Give each group the same number of keys, except for groups whose shards no spread key can reach."""
         if self.is_kept or self.shape != SPREAD:
             return self
         beginnings = [self.prefix + spread_prefix(pair, self.name) for pair in range(PREFIX_COUNT)]
         Random(0).shuffle(beginnings)  # Keys in order would look like sequential inserts to the balancer.
-        by_group = defaultdict[Gid, list[bytes]](list)
+        by_group = defaultdict[int, list[bytes]](list)
         for beginning in beginnings:
-            by_group[config.lookup(beginning).gid].append(beginning)
+            by_group[group_of(beginning)].append(beginning)
         turns = range(PREFIX_COUNT // len(by_group))
         placement = [(own[turn % len(own)], gid) for turn in turns for gid, own in by_group.items()]
         return replace(self, placement=tuple(placement))

@@ -1,10 +1,8 @@
 """The command `verify`: a load that checks every reply. `run.py` has the load, and `judge.py` its rules."""
 
 import logging
-import os
 import re
 import secrets
-import shlex
 import signal
 import sys
 import threading
@@ -18,34 +16,21 @@ from random import Random
 
 import click
 
-from shardkv.client import AsyncShardClerk, PermissionDenied, ShardKVError
+from shardkv import PermissionDenied, ShardKVError, ShardMap
 from shardkv.client.core.operations import Consistency
-from shardkv.shardctrler.shard_map import Config, quote_key
+from shardkv.shardctrler.shard_map import quote_key
 from shardkv.wire.util.text import plural
 from shardkv_addons.verify.placement import NAME_PATTERN
 from shardkv_addons.verify.report import Report
 from shardkv_addons.verify.run import Plan, Verification
 from shardkv_addons.verify.sweep import delete_run, find_foreign_key
+from shardkv_ops.admin.api.internal import Administration
 from shardkv_ops.admin.errors import REJECTED, UNREACHABLE, USAGE, Failed, explain_error
-from shardkv_ops.admin.session import Session
+from shardkv_ops.cli.interface import Invocation, cluster_command
 from shardkv_ops.cli.shared.common import FiniteRange, Seconds
-from shardkv_ops.cli.shared.key_arguments import key_bytes
-from shardkv_ops.cli.shared.options import (
-    cluster_options,
-    find_controllers,
-    find_login,
-    find_tls,
-    given_connection_options,
-)
 from shardkv_ops.cli.shared.output import (
-    defer_json,
     ignoring_write_errors,
-    print_deferred_json,
-    print_line,
-    print_result,
-    warn,
 )
-from shardkv_ops.cli.shared.session import with_session
 
 MAX_RATE = 100_000
 # A second signal within this time is a copy of the first: `timeout` signals its child and its process group.
@@ -88,11 +73,12 @@ REPEATED_SIGNAL_SECONDS = 0.5
     metavar="NAME",
     help="Generate no load, but delete the keys of the killed run NAME. This scans all keys below --prefix.",
 )
-@cluster_options(
+@cluster_command(
     "ok, verdict, name, seconds, counts, violations, groups, shards, left_out, not_checked, keys_left (the "
     "verdict is passed, violated or none, and the progress goes to standard error); with --clean: deleted"
 )
 def verify(
+    invocation: Invocation,
     seconds: float,
     rate: float,
     prefix: str,
@@ -100,8 +86,6 @@ def verify(
     no_transfers: bool,
     yes: bool,
     clean: str | None,
-    timeout: float,
-    output: str,
 ) -> None:
     """Check the cluster's guarantees under a load.
 
@@ -121,36 +105,32 @@ def verify(
       shardkv verify --seconds 10m --prefix drill/
     """
     name = secrets.token_hex(4) if clean is None else clean
-    plan = Plan(name, seconds, rate, key_bytes(prefix), consistency, not no_transfers, timeout)
+    plan = Plan(name, seconds, rate, invocation.key(prefix), consistency, not no_transfers, invocation.timeout)
     if clean is not None:
-        _clean(plan, output)
+        _clean(invocation, plan)
         return
     # The clerks would log each slow call and unknown outcome, which the run reports in bounded form.
     if not (client_log := logging.getLogger("shardkv.client")).handlers:
         client_log.addHandler(logging.NullHandler())
     with _errors_as_no_verdict():
-        config = with_session(partial(_prepare, plan, is_allowed=yes or bool(prefix)))
-        report = _run(plan, config, output)
-    _print_summary(plan, report, output)
+        shard_map = invocation.administer(partial(_prepare, invocation, is_allowed=yes or bool(prefix)))
+        report = _run(invocation, plan, shard_map)
+    _print_summary(invocation, plan, report)
     if report.verdict == "none":
         raise Failed(f"no verdict: {'; '.join(report.obstacles)}", UNREACHABLE, "NoVerdict")
     if report.verdict == "violated":
         sys.exit(REJECTED)
 
 
-def _print_summary(plan: Plan, report: Report, output: str) -> None:
+def _print_summary(invocation: Invocation, plan: Plan, report: Report) -> None:
     """The exit status must show the verdict, even if nobody reads the output."""
     with ignoring_write_errors(sys.stdout):
-        if output == "json":
-            defer_json(report.as_json())
-            if report.verdict != "none":  # Otherwise the error is added to the document.
-                print_deferred_json()
-        else:
-            for line in report.summary():
-                print_line(line)
+        # Without a verdict, the error is added to the document.
+        print_report = invocation.report_so_far if report.verdict == "none" else invocation.report
+        print_report(report.as_json(), *report.summary())
     if report.may_have_left_keys:
         with ignoring_write_errors(sys.stderr):
-            warn(f"shardkv: keys of this run may be left: `{_clean_command(plan)}` deletes them")
+            invocation.warn(f"keys of this run may be left: {_advise_cleaning(invocation, plan)}")
 
 
 @contextmanager
@@ -171,18 +151,14 @@ def _errors_as_no_verdict() -> Iterator[None]:
         raise Failed(f"no verdict: {text}", UNREACHABLE, "NoVerdict") from error
 
 
-def _new_clerk(plan: Plan) -> AsyncShardClerk:
-    return AsyncShardClerk(find_controllers(), timeout=plan.timeout, tls=find_tls(), login=find_login())
-
-
-async def _prepare(plan: Plan, session: Session, is_allowed: bool) -> Config:
+async def _prepare(invocation: Invocation, admin: Administration, is_allowed: bool) -> ShardMap:
     """Return the shard map. Unless `is_allowed`, raise Failed if the cluster may have keys of applications."""
-    config = await session.controller.query(None, plan.timeout)
+    shard_map = await admin.query()
     if is_allowed:
-        return config
+        return shard_map
     try:
-        async with _new_clerk(plan) as clerk:
-            key = await find_foreign_key(clerk, config)
+        async with invocation.open_async_clerk() as clerk:
+            key = await find_foreign_key(clerk, shard_map)
     except PermissionDenied as error:
         raise Failed(
             f"access is denied ({error}). If this user is limited to a prefix, give --prefix"
@@ -200,29 +176,30 @@ async def _prepare(plan: Plan, session: Session, is_allowed: bool) -> Config:
             "application reads, or --yes to check every shard"
         )
         raise Failed(text, USAGE, "Usage")
-    return config
+    return shard_map
 
 
-def _run(plan: Plan, config: Config, output: str) -> Report:
+def _run(invocation: Invocation, plan: Plan, shard_map: ShardMap) -> Report:
     def show(line: str) -> None:
-        with ignoring_write_errors(sys.stderr if output == "json" else sys.stdout):
+        with ignoring_write_errors(sys.stderr if invocation.output == "json" else sys.stdout):
             try:
-                print_line(line, err=output == "json")
+                invocation.announce(line)
             except OSError as error:
                 # The keys must still be deleted. If Ctrl-C has ended the reader, the load has stopped already.
                 verification.stop(f"the run ended early, because it could not write its output ({error})")
                 raise
 
-    async def run(session: Session) -> Report:
-        async with _new_clerk(plan) as first, _new_clerk(plan) as second, _new_clerk(plan) as third:
-            return await verification.run([first, second, third], session.controller, config)
+    async def run(admin: Administration) -> Report:
+        open_clerk = invocation.open_async_clerk
+        async with open_clerk() as first, open_clerk() as second, open_clerk() as third:
+            return await verification.run([first, second, third], admin, shard_map)
 
     verification = Verification(plan, Random(), show)
     with _stopping_at_signals(verification):
         verification.report.announce(
-            f"run {plan.name}: if it leaves keys, `{_clean_command(plan)}` deletes them"
+            f"run {plan.name}: if it leaves keys, {_advise_cleaning(invocation, plan)}"
         )
-        return with_session(run)
+        return invocation.administer(run)
 
 
 @contextmanager
@@ -246,28 +223,28 @@ def _stopping_at_signals(verification: Verification) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _clean_command(plan: Plan) -> str:
-    prefix = ["--prefix", os.fsdecode(plan.prefix)] if plan.prefix else []
-    return shlex.join(["shardkv", "verify", "--clean", plan.name, *prefix, *given_connection_options()])
+def _advise_cleaning(invocation: Invocation, plan: Plan) -> str:
+    prefix = ("--prefix", plan.prefix) if plan.prefix else ()
+    return f"`{invocation.command_line('verify', '--clean', plan.name, *prefix)}` deletes them"
 
 
-def _clean(plan: Plan, output: str) -> None:
+def _clean(invocation: Invocation, plan: Plan) -> None:
     if not re.fullmatch(NAME_PATTERN, plan.name):
         raise click.UsageError("--clean: give the eight digits that follow /shardkv-verify/ in the run's keys")
 
-    async def delete(session: Session) -> tuple[int, ShardKVError | None]:
-        config = await session.controller.query(None, plan.timeout)
-        async with _new_clerk(plan) as clerk:
-            return await delete_run(clerk, config, plan.name, plan.prefix)
+    async def delete(admin: Administration) -> tuple[int, ShardKVError | None]:
+        shard_map = await admin.query()
+        async with invocation.open_async_clerk() as clerk:
+            return await delete_run(clerk, shard_map, plan.name, plan.prefix)
 
     with _errors_as_no_verdict():
-        deleted, error = with_session(delete)
+        deleted, error = invocation.administer(delete)
     summary = f"deleted {plural(deleted, 'key')} of run {plan.name}"
     if error is not None:
         advice = (
             "Give the run's --prefix and user" if isinstance(error, PermissionDenied) else "Repeat the command"
         )
         raise Failed(f"{summary}, but others may be left ({error}). {advice}", UNREACHABLE)
-    print_result(output, {"deleted": deleted}, summary)
+    invocation.report({"deleted": deleted}, summary)
     if not deleted:
-        warn(f"shardkv: run {plan.name} has no keys left. If you expected some, check its name and --prefix")
+        invocation.warn(f"run {plan.name} has no keys left. If you expected some, check its name and --prefix")

@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TypeVar
 
-from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, ShardKVError, ShardMap, Unavailable
 from shardkv.client.core.operations import Consistency
-from shardkv.client.internal import ClerkInternals
-from shardkv.shardctrler.shard_map import Config, Gid, quote_key
+from shardkv.client.internal import router_of
+from shardkv.shardctrler.shard_map import quote_key
 from shardkv.wire.util.backoff import delay_after
 from shardkv.wire.util.limits import TokenBucket
 from shardkv.wire.util.tasks import run_each
@@ -91,7 +91,7 @@ class Environment:
     rng: Random
     pacer: Pacer
     report: Report
-    config: Config  # The newest shard map that the run has seen.
+    shard_map: ShardMap  # The newest one that the run has seen.
     acknowledged: set[str] = field(default_factory=set)  # Each `Owner.kind_of_write` that has succeeded.
     probes: set[Owner] = field(default_factory=set)  # See `Owner._choose_probe`.
 
@@ -123,10 +123,10 @@ class Owner:
     def waiting_since(self) -> float | None:
         return min(self._waiting_since.values(), default=None)
 
-    def groups(self) -> list[Gid]:
+    def groups(self) -> list[int]:
         """The group of each prefix. The clerk knows best: during a move, the map already names the target."""
-        locate = ClerkInternals(self._shared.clerks[self._writer]).clerk_core.locate
-        return [locate(prefix)[1] or self._shared.config.lookup(prefix).gid for prefix in self.prefixes]
+        locate = router_of(self._shared.clerks[self._writer]).locate
+        return [locate(prefix)[1] or self._shared.shard_map.shard_for(prefix).gid for prefix in self.prefixes]
 
     def kind_of_write(self) -> str:
         """Each kind takes another path through the servers. That of a transfer changes if a shard moves."""

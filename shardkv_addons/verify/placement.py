@@ -10,7 +10,6 @@ application has keys in it, because the run's name is random.
 
 import re
 
-from shardkv.shardctrler.shard_map import KeyRange, overlap
 from shardkv.wire.kv.frames import Limits, after_prefix
 
 MARKER = b"/shardkv-verify/"
@@ -23,13 +22,11 @@ def key_pattern(name: str = NAME_PATTERN) -> re.Pattern[bytes]:
     return re.compile(rb"%s%s/\d+/[a-z\d-]+\.\d+\Z" % (MARKER, name.encode()))
 
 
-def range_below(prefix: bytes, shard: KeyRange) -> tuple[bytes, bytes] | None:
-    """Return the start and the end of the shard's keys that begin with `prefix`, or None if there are none."""
-    prefix_end = after_prefix(prefix)
-    if not overlap(prefix, prefix_end, shard.start, shard.end):
-        return None
-    bounded_ends = [end for end in (prefix_end, shard.end) if end]
-    return max(prefix, shard.start), min(bounded_ends, default=b"")
+def range_below(prefix: bytes, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
+    """Return the bounds of the keys in [start, end) that begin with `prefix`, or None if there are none."""
+    low = max(prefix, start)
+    high = min(filter(None, (after_prefix(prefix), end)), default=b"")  # An empty end is open.
+    return (low, high) if low < high or not high else None
 
 
 def fits(site_prefix: bytes, start: bytes, end: bytes) -> bool:

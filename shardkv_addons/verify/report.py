@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId, quote_key
+from shardkv.shardctrler.shard_map import quote_key
 from shardkv.wire.util.key_text import escape_key, json_bytes
 from shardkv.wire.util.text import format_ranges, format_time, plural
 from shardkv_addons.verify.judge import Call, State, Violation
@@ -44,15 +44,15 @@ class Report:
         self.seconds = 0.0  # How long the load has run.
         self.counts = Counts()
         self.violations = Counter[str]()  # By their kind.
-        self.longest_outages: dict[Gid, float] = {}  # In seconds, for each group that has had keys of the run.
-        self.groups: set[Gid] = set()  # Those of the newest shard map.
+        self.longest_outages: dict[int, float] = {}  # In seconds, for each group that has had keys of the run.
+        self.groups: set[int] = set()  # Those of the newest shard map.
         self.checked_shards = 0
-        self.left_out: dict[ShardId, str] = {}  # The shards that have no keys of the run, each with the reason.
+        self.left_out: dict[int, str] = {}  # The shards that have no keys of the run, each with the reason.
         self.obstacles: list[str] = []  # Why not everything was checked.
         self.may_have_left_keys = False
         self._print_line = print_line
         self._evidence: list[dict[str, Any]] = []
-        self._outages_since: dict[Gid, float] = {}
+        self._outages_since: dict[int, float] = {}
         self._outages = 0
         self._events = 0
 
@@ -77,7 +77,7 @@ class Report:
     def announce_progress(self) -> None:
         self.announce(f"after {self.seconds:,.0f} s: {self._describe_counts()}")
 
-    def add_violation(self, violation: Violation, gids: list[Gid]) -> None:
+    def add_violation(self, violation: Violation, gids: list[int]) -> None:
         """`gids` has the group of each of its keys."""
         self.violations[violation.kind] += 1
         if len(self._evidence) == MAX_VIOLATIONS:
@@ -104,7 +104,7 @@ class Report:
         if len(self._evidence) == MAX_VIOLATIONS:
             self.announce("further violations are only counted")
 
-    def update_outages(self, waiting_since: Mapping[Gid, float], now: float) -> None:
+    def update_outages(self, waiting_since: Mapping[int, float], now: float) -> None:
         """`waiting_since` has the groups with a call that has waited for `OUTAGE_SECONDS`, and its start."""
         for gid, since in waiting_since.items():
             if gid not in self._outages_since:
@@ -119,7 +119,7 @@ class Report:
                 del self._outages_since[gid]
                 self.announce_event(f"the outage of {name_group(gid)} has ended after {now - since:.1f} s")
 
-    def update_coverage(self, checked_shards: int, left_out: dict[ShardId, str]) -> None:
+    def update_coverage(self, checked_shards: int, left_out: dict[int, str]) -> None:
         if (checked_shards, left_out) != (self.checked_shards, self.left_out):
             self.checked_shards, self.left_out = checked_shards, left_out
             self.announce_event(f"checking {self._describe_coverage()}")
@@ -183,11 +183,11 @@ class Report:
         return "; ".join(clauses)
 
 
-def name_group(gid: Gid) -> str:
-    return "the shards without a group" if gid == NO_GROUP else f"group {gid}"
+def name_group(gid: int) -> str:
+    return f"group {gid}" if gid else "the shards without a group"
 
 
-def name_shards(shards: list[ShardId]) -> str:
+def name_shards(shards: list[int]) -> str:
     return f"{'shard' if len(shards) == 1 else 'shards'} {format_ranges(shards)}"
 
 

@@ -7,15 +7,14 @@ from dataclasses import dataclass, field
 from math import ceil
 from random import Random
 
-from shardkv.client import AsyncShardClerk, PermissionDenied
+from shardkv import AsyncShardClerk, PermissionDenied, ShardInfo, ShardKVError, ShardMap
 from shardkv.client.core.operations import Consistency
-from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv_addons.verify.judge import Accounts, Counter, Register
 from shardkv_addons.verify.owners import Environment, Owner, Pacer, now
 from shardkv_addons.verify.placement import fits, place_site, range_below
 from shardkv_addons.verify.report import OUTAGE_SECONDS, Report, name_group, name_shards
+from shardkv_ops.admin.api.internal import Administration
 
 TICK_SECONDS = 0.1  # Outages are measured to this precision.
 MAP_SECONDS = 1.0  # The interval at which the run looks for a new shard map.
@@ -59,7 +58,7 @@ class Verification:
         self.report = Report(plan.name, print_line)
         self._plan, self._rng = plan, rng
         self._is_stopped = self._is_abandoned = False
-        self._sites: dict[ShardId, list[_Site]] = {}  # Those of each checked shard, from the oldest.
+        self._sites: dict[int, list[_Site]] = {}  # Those of each checked shard, from the oldest.
         self._site_count = 0
         self._tasks: dict[Owner, asyncio.Task[None]] = {}  # The owners that have not finished.
 
@@ -74,13 +73,15 @@ class Verification:
         self._is_stopped = self._is_abandoned = True
 
     async def run(
-        self, clerks: Sequence[AsyncShardClerk], controller: ControllerClient, config: Config
+        self, clerks: Sequence[AsyncShardClerk], admin: Administration, shard_map: ShardMap
     ) -> Report:
-        """This needs at least two clerks, and does not close them. `config` is the current shard map."""
+        """This needs at least two clerks, and does not close them. `shard_map` is the current one."""
         plan = self._plan
-        self._shared = Environment(clerks, plan.consistency, self._rng, Pacer(plan.rate), self.report, config)
-        self._cover(config)
-        following = asyncio.create_task(self._follow_map(controller))
+        self._shared = Environment(
+            clerks, plan.consistency, self._rng, Pacer(plan.rate), self.report, shard_map
+        )
+        self._cover(shard_map)
+        following = asyncio.create_task(self._follow_map(admin))
         try:
             await self._run_load()
             self.stop()
@@ -130,7 +131,7 @@ class Verification:
 
     def _observe_owners(self) -> None:
         """Forget the owners that have finished, and find the groups for which the others wait."""
-        waiting_since: dict[Gid, float] = {}
+        waiting_since: dict[int, float] = {}
         for owner, task in list(self._tasks.items()):
             if task.done():
                 self._tasks.pop(owner).result()
@@ -143,14 +144,14 @@ class Verification:
 
     # ---- Reaching every shard
 
-    async def _follow_map(self, controller: ControllerClient) -> None:
-        timeout, is_reachable = self._plan.timeout, True
+    async def _follow_map(self, admin: Administration) -> None:
+        is_reachable = True
         while True:
             await asyncio.sleep(MAP_SECONDS)
             try:
-                if (await controller.query_groups(timeout)).num != self._shared.config.num:
-                    self._cover(await controller.query(None, timeout))
-            except (AccessDenied, BadQuery, ControllerUnavailable) as error:
+                if changed := await admin.query_if_changed(self._shared.shard_map.num):
+                    self._cover(changed)
+            except ShardKVError as error:
                 if is_reachable:
                     self.report.announce_event(f"outage: the controllers do not send the shard map: {error}")
                 is_reachable = False
@@ -159,37 +160,37 @@ class Verification:
                     self.report.announce_event("the outage of the controllers has ended")
                 is_reachable = True
 
-    def _cover(self, config: Config) -> None:
+    def _cover(self, shard_map: ShardMap) -> None:
         """Give each shard a site. A site moves with its shard, so only splits and merges change anything."""
-        self._shared.config = config
-        by_shard = defaultdict[ShardId, list[_Site]](list)
+        self._shared.shard_map = shard_map
+        by_shard = defaultdict[int, list[_Site]](list)
         for site in sorted((site for sites in self._sites.values() for site in sites), key=lambda s: s.number):
-            by_shard[config.lookup(site.prefix).id].append(site)
-        left_out: dict[ShardId, str] = {}
-        for shard in config.in_order:
+            by_shard[shard_map.shard_for(site.prefix).id].append(site)
+        left_out: dict[int, str] = {}
+        for shard in shard_map.shards:
             if reason := self._cover_shard(shard, by_shard[shard.id]):
                 left_out[shard.id] = reason
             elif shard.gid:
                 self.report.longest_outages.setdefault(shard.gid, 0.0)
         self._sites = {shard: sites for shard, sites in by_shard.items() if sites}
-        self.report.groups = set(config.groups)
-        self.report.update_coverage(len(config.in_order) - len(left_out), left_out)
+        self.report.groups = set(shard_map.groups)
+        self.report.update_coverage(len(shard_map.shards) - len(left_out), left_out)
         all_sites = [site for sites in self._sites.values() for site in sites]
-        reached: set[Gid] = set()
+        reached: set[int] = set()
         for site in all_sites:
             if not site.owners:
-                gid = config.lookup(site.prefix).gid
+                gid = shard_map.shard_for(site.prefix).gid
                 self._start_owners(site, all_sites, is_first_in_group=gid not in reached)
                 reached.add(gid)
 
-    def _cover_shard(self, shard: Shard, sites: list[_Site]) -> str:
+    def _cover_shard(self, shard: ShardInfo, sites: list[_Site]) -> str:
         """Update the shard's list of sites. Return why the shard is left out, or "" if it is not."""
         # Merges would collect ever more sites in a shard. The oldest stays, because it has the oldest keys.
         for site in sites[1:-1]:
             for owner in site.owners:
                 owner.is_ending = True
         del sites[1:-1]
-        bounds = range_below(self._plan.prefix, shard)
+        bounds = range_below(self._plan.prefix, shard.start, shard.end)
         if bounds is None:
             return "outside the prefix"
         if not any(fits(site.prefix, *bounds) for site in sites):
@@ -225,7 +226,7 @@ class Verification:
 
     def _choose_partner(self, site: _Site, all_sites: list[_Site]) -> _Site:
         """Prefer a site in another group, and then any other site, which a move may take to another group."""
-        lookup = self._shared.config.lookup
+        lookup = self._shared.shard_map.shard_for
         gid = lookup(site.prefix).gid
         candidates = self._rng.sample(all_sites, min(len(all_sites), PARTNER_CANDIDATES))
         return max(candidates, key=lambda other: (lookup(other.prefix).gid != gid, other is not site))
@@ -255,7 +256,7 @@ class Verification:
 
     def _explain_missing_groups(self) -> Iterator[str]:
         """The user has excluded the shards outside the prefix, but not those that are too narrow."""
-        shards, report = self._shared.config.in_order, self.report
+        shards, report = self._shared.shard_map.shards, self.report
         gids = {shard.gid for shard in shards if report.left_out.get(shard.id) == TOO_NARROW}
         for gid in sorted(gids - report.longest_outages.keys()):
             yield f"the shards of {name_group(gid)} are {TOO_NARROW} (move a wider one there)"
@@ -266,7 +267,7 @@ class Verification:
             yield "the final reads and deletes were interrupted"
             return
         # Transfers wait for either of their groups, so they are named only if nothing else explains the delay.
-        by_group = defaultdict[Gid, list[Owner]](list)
+        by_group = defaultdict[int, list[Owner]](list)
         for owner in [each for each in unfinished if len(each.prefixes) == 1] or unfinished:
             for gid in owner.groups():
                 by_group[gid].append(owner)

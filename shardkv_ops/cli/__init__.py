@@ -13,5 +13,7 @@ for `admin …` in `admin_group.py`. Each subject has a folder, and what two sub
     run/        starting clusters and processes
     access/     certificates, users and quotas
 
-It may import `admin/`, `cli/shared/` and `wire/`.
+The commands of add-ons lie in those add-ons, and build on `interface.py`.
+
+It may import `admin/`, `cli/shared/`, `client/` and `wire/`.
 """

@@ -1,4 +1,4 @@
-"""The command `bench`: its options, its changes of the map, and its output.
+"""The command `bench`: its options, the steps of a run, and its output.
 
 It may import `benchmark/`.
 """

@@ -2,9 +2,9 @@
 
 import os
 import re
-import shlex
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
@@ -12,17 +12,15 @@ from typing import Any
 
 import click
 
-from shardkv.client import AsyncShardClerk, ShardKVError, Unavailable
+from shardkv import ShardKVError, ShardMap, Unavailable
 from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import with_certificate_reason
-from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Config, quote_key
+from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.shardctrler.shard_map import quote_key
 from shardkv.wire.kv.frames import MAX_VALUE_BYTES
 from shardkv.wire.util.extras import install_advice
 from shardkv.wire.util.text import format_size, plural
-from shardkv_ops.admin.shard_map.temporary_boundaries import remove_boundaries
 from shardkv_addons.benchmark.cli.bench_compare import compare_runs
-from shardkv_ops.admin.shard_map.following import following_map
 from shardkv_addons.benchmark.cli.bench_view import IntervalLines, LiveView
 from shardkv_addons.benchmark.driver import LoadPlan
 from shardkv_addons.benchmark.idle_groups import explain_idle_groups, explain_uneven_load
@@ -54,21 +52,10 @@ from shardkv_addons.benchmark.workload import (
     parse_mix,
 )
 from shardkv_ops.admin.errors import Failed, convert_errors
-from shardkv_ops.admin.session import Session
+from shardkv_ops.cli.interface import Invocation, cluster_command
 from shardkv_ops.cli.shared.common import MAX_NUMBER, FiniteRange, NonEmptyPath, Seconds, parsed_with
-from shardkv_ops.cli.shared.ignored_options import is_given
-from shardkv_ops.cli.shared.key_arguments import key_bytes
-from shardkv_ops.cli.shared.options import (
-    cluster_options,
-    find_controllers,
-    find_login,
-    find_tls,
-    given_connection_options,
-    run_async,
-)
-from shardkv_ops.cli.shared.output import defer_json, format_bytes, print_line, print_result, print_table, warn
+from shardkv_ops.cli.shared.output import format_bytes, print_line, print_table
 from shardkv_ops.cli.shared.progress import Progress, following
-from shardkv_ops.cli.shared.session import with_session
 from shardkv_ops.cli.shared.signals import sigterm_interrupts
 from shardkv_ops.cli.shared.ttl_options import TTL_SECONDS
 from shardkv_ops.cli.shared.umask import callers_umask
@@ -274,7 +261,7 @@ class Rate(Seconds):
 @click.option(
     "--timeout", type=Seconds(), default=30.0, show_default=True, help="Timeout of one operation in seconds."
 )
-@cluster_options(
+@cluster_command(
     "by_group, by_kind, bytes_read, bytes_written, errors, generator_cpu, interrupted, map_events, max_ms, "
     "misses, never_began, ops, ops_per_s, p50_ms, p95_ms, p999_ms, p99_ms, seconds, settings, timeline (the "
     "rate and the latencies by group, by kind and by half second, the last with time, config and by_group); "
@@ -283,6 +270,7 @@ class Rate(Seconds):
 )
 @sigterm_interrupts()
 def bench(
+    invocation: Invocation,
     files: tuple[Path, ...],
     workload: str,
     mix: tuple[float, ...] | None,
@@ -308,8 +296,6 @@ def bench(
     no_name_check: bool,
     interval: float | None,
     plot_file: Path | None,
-    timeout: float,
-    output: str,
 ) -> None:
     """Generate load, and report throughput and latency.
 
@@ -327,6 +313,7 @@ def bench(
     Example:
       shardkv bench --workload b --clients 200 --seconds 30
     """
+    output = invocation.output
     if compare and clean is not None:
         raise click.UsageError("--compare cannot be combined with --clean")
     if compare and len(files) < 2:
@@ -336,12 +323,12 @@ def bench(
     if plot_file is not None and clean is None:
         _check_can_plot(plot_file)
     if compare:
-        _warn_of_ignored("--compare", COMPARE_OPTIONS)
-        compare_runs(files, plot_file, output)
+        _warn_of_ignored(invocation, "--compare", COMPARE_OPTIONS)
+        compare_runs(invocation, files, plot_file)
         return
     if clean is not None:
-        _warn_of_ignored("--clean", CLEAN_OPTIONS)
-        _clean(clean, key_bytes(prefix), timeout, output)
+        _warn_of_ignored(invocation, "--clean", CLEAN_OPTIONS)
+        _clean(invocation, clean, invocation.key(prefix))
         return
     if processes > clients:
         raise click.UsageError(f"--processes {processes} is more than --clients {clients}")
@@ -353,12 +340,12 @@ def bench(
     if read_ratio is not None:
         shares = mix_of_reads(read_ratio)
     shares = mix or shares
-    if is_given("workload") and (mix or read_ratio is not None):
+    if invocation.is_given("workload") and (mix or read_ratio is not None):
         winner = "--mix" if mix else "--read-ratio"
         remainder = "" if distribution else f", except for its {default_distribution} distribution"
-        warn(f"shardkv: --workload is ignored with {winner}{remainder}")
+        invocation.warn(f"--workload is ignored with {winner}{remainder}")
     if consistency != "leader" and not any(shares[kind] for kind in PLAIN_READS):
-        warn("shardkv: --consistency is ignored, because this workload has no plain reads")
+        invocation.warn("--consistency is ignored, because this workload has no plain reads")
     load_shape = Workload(
         mix=shares,
         distribution=distribution or default_distribution,
@@ -368,11 +355,11 @@ def bench(
         name=keep or random_run_name(),
         ttl=ttl,
         is_kept=keep is not None,
-        prefix=key_bytes(prefix),
+        prefix=invocation.key(prefix),
     )
     multiple = -rate if rate is not None and rate < 0 else None  # See `Rate`.
     job = Job(
-        controllers=find_controllers(),
+        controllers=invocation.controllers,
         workload=load_shape,
         plan=LoadPlan(
             callers=clients,
@@ -381,28 +368,29 @@ def bench(
             rate=rate if multiple is None else None,
             warm_up_seconds=warm_up,
             consistency=consistency,
-            extra_threads=0 if is_given("clients") else MAX_THREADS - clients,
+            extra_threads=0 if invocation.is_given("clients") else MAX_THREADS - clients,
         ),
         load=load if load is not None else load_shape.reads,
         blocking=blocking,
-        timeout=timeout,
+        timeout=invocation.timeout,
         processes=processes,
-        tls=find_tls(),
-        login=find_login(),
+        tls=invocation.tls,
+        login=invocation.login,
     )
-    if job.plan.rate is not None and not is_given("clients"):
+    if job.plan.rate is not None and not invocation.is_given("clients"):
         job = replace(job, plan=replace(job.plan, callers=callers_for(job.plan.rate, job)))
     name = workload if mix is None and read_ratio is None else _describe(shares)
-    before = _query_map(timeout)
-    job = replace(job, workload=load_shape.spread_over(before))
+    before = _query_map(invocation)
+    job = replace(job, workload=load_shape.spread_over(lambda key: before.shard_for(key).gid))
     configs, events = [SeenConfig(0.0, before.num)], list[MapEvent]()
     lines = IntervalLines(interval, seconds, before.groups, configs, err=output == "json") if interval else None
-    first_line = f"run {load_shape.name}: if it leaves keys, `{_clean_command(load_shape)}` deletes them"
+    first_line = f"run {load_shape.name}: if it leaves keys, {_advise_cleaning(invocation, load_shape)}"
     view = LiveView(keys if job.load else 0, output, first_line, lines)
     if not no_name_check:
-        _check_name_is_free(job)
-    with nullcontext() if keep else _cleaning_up(job, view, before, output):
-        with following_map(configs, events) if interval or plot_file or output == "json" else nullcontext():
+        _check_name_is_free(invocation, job)
+    with nullcontext() if keep else _cleaning_up(invocation, job, view, before):
+        shows_map = interval or plot_file or output == "json"
+        with _following_map(invocation, configs, events) if shows_map else nullcontext():
             results, capacity = _measure(job, multiple, view)
         results.groups, results.configs, results.events = set(before.groups), configs, events
         if lines is not None:
@@ -411,19 +399,19 @@ def bench(
         if multiple and capacity:
             plan = replace(plan, rate=multiple * capacity, callers=callers_for(multiple * capacity, job))
         clients = plan.callers
-        _print_results(results, name, clients, output, capacity)
+        _print_results(results, name, clients, invocation, capacity)
         if output == "json":
-            defer_json({"settings": _settings(job, multiple)})
+            invocation.report_so_far({"settings": _settings(job, multiple)})
         else:
             _print_generator_figures(results, processes, is_open_loop=rate is not None)
         if waiting := _count_stalled(results, plan):
             operations = plural(waiting, "operation was", "operations were")
-            warn(f"shardkv: about {operations} still waiting at the interruption, and the figures omit them")
+            invocation.warn(f"about {operations} still waiting at the interruption, and the figures omit them")
         for line in _explain_limits(results, plan) + explain_work(results.total().work, job.workload, job.load):
-            warn(f"shardkv: {line}")
+            invocation.warn(line)
         for explain in (explain_idle_groups, explain_uneven_load):
             for line in explain(results, job.workload, before):
-                warn(line)
+                print_line(line, err=True)
         if plot_file is not None:
             title = f"shardkv bench: workload {name}, {_describe_load(plan)}, {value_size:,}-byte values"
             _plot(results, title, plot_file)
@@ -437,12 +425,12 @@ def bench(
         raise Failed(f"nothing was measured: {reason}")
 
 
-def _warn_of_ignored(mode: str, used_options: tuple[str, ...]) -> None:
+def _warn_of_ignored(invocation: Invocation, mode: str, used_options: tuple[str, ...]) -> None:
     context = click.get_current_context()
     for option in context.command.params:
         is_unused = isinstance(option, click.Option) and option.name not in used_options
-        if is_unused and option.name in context.params and is_given(str(option.name)):
-            warn(f"shardkv: {option.opts[-1]} is ignored with {mode}")
+        if is_unused and option.name in context.params and invocation.is_given(str(option.name)):
+            invocation.warn(f"{option.opts[-1]} is ignored with {mode}")
 
 
 def _settings(job: Job, multiple: float | None) -> dict[str, object]:
@@ -470,42 +458,41 @@ def _settings(job: Job, multiple: float | None) -> dict[str, object]:
     }
 
 
-def _clean_command(workload: Workload) -> str:
-    """The command that deletes the workload's keys."""
-    prefix = ["--prefix", os.fsdecode(workload.prefix)] if workload.prefix else []
-    return shlex.join(["shardkv", "bench", "--clean", workload.name, *prefix, *given_connection_options()])
+def _advise_cleaning(invocation: Invocation, workload: Workload) -> str:
+    """Name the command that deletes the workload's keys."""
+    prefix = ("--prefix", workload.prefix) if workload.prefix else ()
+    return f"`{invocation.command_line('bench', '--clean', workload.name, *prefix)}` deletes them"
 
 
-def _clean(name: str, prefix: bytes, timeout: float, output: str) -> None:
+def _clean(invocation: Invocation, name: str, prefix: bytes) -> None:
     """Delete the keys of an earlier run. Raises Failed if some keys may be either its or an application's."""
-    controllers, tls, login = find_controllers(), find_tls(), find_login()
 
     def show(cleanup: Cleanup) -> None:
         progress.show(f"cleaning: {cleanup.scanned:,} keys scanned")
 
     async def remove() -> Cleanup:
-        async with AsyncShardClerk(controllers, timeout=timeout, tls=tls, login=login) as clerk:
+        async with invocation.open_async_clerk() as clerk:
             return await remove_leftovers(clerk, name, prefix, show)
 
-    with Progress(output) as progress:
-        cleanup = run_async(remove)
+    with Progress(invocation.output) as progress:
+        cleanup = invocation.run(remove)
     summary = f"deleted {plural(cleanup.deleted, 'key')} of run {name}"
     if cleanup.ambiguous:
         raise Failed(
             f"{summary}, but left {cleanup.ambiguous:,} that may be an application's, because similar keys "
             f"that no benchmark wrote lie next to them. The first is {quote_key(cleanup.first_ambiguous)}"
         )
-    print_result(output, {"deleted": cleanup.deleted}, summary)
+    invocation.report({"deleted": cleanup.deleted}, summary)
     if not cleanup.deleted:
-        warn(f"shardkv: run {name} has no keys: check its name, and give the same --prefix as that run did")
+        invocation.warn(f"run {name} has no keys: check its name, and give the same --prefix as that run did")
 
 
-def _check_name_is_free(job: Job) -> None:
+def _check_name_is_free(invocation: Invocation, job: Job) -> None:
     """Raise Failed if the job could overwrite an application's keys. Only a name from --keep allows that."""
     workload = job.workload
     if workload.shape != SPREAD or not workload.is_kept or not job.writes:
         return
-    if (key := run_async(lambda: find_lookalike(job))) is not None:
+    if (key := invocation.run(lambda: find_lookalike(job))) is not None:
         raise Failed(
             f"--keep {workload.name} could overwrite keys that no benchmark wrote, because {quote_key(key)} "
             "has the form of this run's keys: choose another name"
@@ -521,7 +508,7 @@ def _measure(job: Job, multiple: float | None, view: LiveView) -> tuple[RunResul
 
 
 @contextmanager
-def _cleaning_up(job: Job, view: LiveView, before: Config, output: str) -> Iterator[None]:
+def _cleaning_up(invocation: Invocation, job: Job, view: LiveView, before: ShardMap) -> Iterator[None]:
     """Remove the run's keys and shard boundaries however the block ends, or print that they remain."""
     is_reachable = True
     try:
@@ -531,54 +518,71 @@ def _cleaning_up(job: Job, view: LiveView, before: Config, output: str) -> Itera
         raise
     finally:
         if view.has_begun:
-            if is_reachable and (not job.writes or _delete_keys(job)):
-                _restore_map(job, before, output)
+            if is_reachable and (not job.writes or _delete_keys(invocation, job)):
+                _restore_map(invocation, job, before)
             elif not is_reachable and job.writes:
-                _warn_keys_remain(job, "the cluster does not answer")
+                _warn_keys_remain(invocation, job, "the cluster does not answer")
 
 
-def _query_map(timeout: float) -> Config:
+def _query_map(invocation: Invocation) -> ShardMap:
     """Return the shard map. Raises Unavailable, as the load does, because scripts read that name in JSON."""
     try:
-        return with_session(lambda session: session.controller.query(None, timeout))
+        return invocation.administer(lambda admin: admin.query())
     except ControllerUnavailable as error:
         raise with_certificate_reason(Unavailable(str(error)), error) from None
 
 
-def _restore_map(job: Job, before: Config, output: str) -> None:
+def _following_map(
+    invocation: Invocation, configs: list[SeenConfig], events: list[MapEvent]
+) -> AbstractContextManager[None]:
+    """Append each configuration after the last one of `configs`, and each event, until the block ends.
+
+    The clerks of the load learn of a change only if it concerns them, so the command has a long poll of its
+    own. It runs in the background, where unreachable controllers delay neither the load nor its output.
+    """
+
+    def on_change(num: int, text: str) -> None:
+        configs.append(SeenConfig(time.time(), num))
+        events.append(MapEvent(time.time(), text))
+
+    def on_moves_ended(ended_at: float, text: str) -> None:
+        events.append(MapEvent(ended_at, text, is_end_of_move=True))
+
+    return invocation.administering(lambda admin: admin.follow(configs[-1].num, on_change, on_moves_ended))
+
+
+def _restore_map(invocation: Invocation, job: Job, before: ShardMap) -> None:
     """Remove the shard boundaries that the run has caused. Prints a warning if any may remain."""
     keys = None if job.workload.mix[INSERT] else job.workload.sample_keys()  # Inserts may reach any shard.
-
-    async def run(session: Session) -> list[bytes]:
-        with Progress(output) as progress:
-            return await remove_boundaries(session, before, keys, job.timeout, progress.show)
-
     try:
-        reason = ", ".join(map(quote_key, with_session(run)))
-    except (AccessDenied, AdminRefused, ControllerUnavailable, ShardKVError, KeyboardInterrupt) as error:
+        with Progress(invocation.output) as progress:
+            remaining = invocation.administer(
+                lambda admin: admin.remove_boundaries(before, keys, progress.show)
+            )
+        reason = ", ".join(map(quote_key, remaining))
+    except (ControllerUnavailable, ShardKVError, KeyboardInterrupt) as error:
         reason = str(error) or "interrupted"
     if reason:
-        print_line(
-            f"shardkv: shard boundaries from this run may remain ({reason}): `shardkv admin history` lists "
-            "them, and `shardkv admin merge` removes one",
-            err=True,
+        invocation.warn(
+            f"shard boundaries from this run may remain ({reason}): `shardkv admin history` lists them, and "
+            "`shardkv admin merge` removes one"
         )
 
 
-def _delete_keys(job: Job) -> bool:
+def _delete_keys(invocation: Invocation, job: Job) -> bool:
     """Delete the keys of the run, and return whether that worked. If not, print which keys remain."""
     try:
         with following(lambda: "deleting the keys of this run"):
-            run_async(lambda: delete_keys(job))
+            invocation.run(lambda: delete_keys(job))
     except (ShardKVError, KeyboardInterrupt) as error:
-        _warn_keys_remain(job, str(error) or "interrupted")
+        _warn_keys_remain(invocation, job, str(error) or "interrupted")
         return False
     return True
 
 
-def _warn_keys_remain(job: Job, reason: str) -> None:
-    print_line(f"shardkv: keys with /{job.workload.name}/ in them are left: {reason}", err=True)
-    print_line(f"shardkv: `{_clean_command(job.workload)}` deletes them", err=True)
+def _warn_keys_remain(invocation: Invocation, job: Job, reason: str) -> None:
+    invocation.warn(f"keys with /{job.workload.name}/ in them are left: {reason}")
+    invocation.warn(_advise_cleaning(invocation, job.workload))
 
 
 def _describe(shares: tuple[float, ...]) -> str:
@@ -592,10 +596,14 @@ def _describe_load(plan: LoadPlan) -> str:
     return f"{plan.rate:,.0f} ops/s offered" if plan.rate >= 100 else f"{plan.rate:.3g} ops/s offered"
 
 
-def _print_results(results: RunResults, name: str, clients: int, output: str, capacity: float | None) -> None:
+def _print_results(
+    results: RunResults, name: str, clients: int, invocation: Invocation, capacity: float | None
+) -> None:
     """Print the results. `capacity` is in operations per second, or None if it was not measured."""
-    if output == "json":
-        defer_json(results.as_json() | ({} if capacity is None else {"capacity_per_s": round(capacity, 1)}))
+    if invocation.output == "json":
+        invocation.report_so_far(
+            results.as_json() | ({} if capacity is None else {"capacity_per_s": round(capacity, 1)})
+        )
         return
     total = results.total()
     if capacity:

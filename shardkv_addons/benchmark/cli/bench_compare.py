@@ -13,26 +13,27 @@ from shardkv_addons.benchmark.comparison import (
 )
 from shardkv_addons.benchmark.comparison_plot import draw_comparison
 from shardkv_ops.admin.errors import Failed
-from shardkv_ops.cli.shared.output import defer_json, print_table, warn
+from shardkv_ops.cli.interface import Invocation
+from shardkv_ops.cli.shared.output import print_line, print_table
 from shardkv_ops.cli.shared.umask import callers_umask
 
 
-def compare_runs(files: Sequence[Path], plot_file: Path | None, output: str) -> None:
+def compare_runs(invocation: Invocation, files: Sequence[Path], plot_file: Path | None) -> None:
     """Raises Failed if a file is not a saved run."""
     runs = [_read(file) for file in files]
-    if output == "json":
-        defer_json(
+    if invocation.output == "json":
+        invocation.report_so_far(
             {"runs": [_as_json(run, runs[0]) for run in runs], "differing_settings": differing_settings(runs)}
         )
     else:
         _print_table(runs)
     warnings = explain_differences(runs)
     for warning in warnings:
-        warn(f"shardkv: {warning}")
+        invocation.warn(warning)
     if plot_file is not None:
         with callers_umask():
             draw_comparison(runs, warnings).savefig(plot_file)
-        warn(f"plot written to {plot_file}")
+        print_line(f"plot written to {plot_file}", err=True)
 
 
 def _read(file: Path) -> SavedRun:

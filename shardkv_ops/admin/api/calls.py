@@ -11,7 +11,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import node_admin
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
-from shardkv.shardctrler.shard_map import Change, Shard, ShardId
+from shardkv.shardctrler.shard_map import Change, Config, Shard, ShardId
 from shardkv_ops.admin.api.results import (
     ClusterStatus,
     MapChange,
@@ -57,7 +57,10 @@ async def _reach_controllers(session: Session, timeout: float) -> None:
 
 async def query_map(session: Session, timeout: float) -> ShardMap:
     await _reach_controllers(session, timeout)
-    config = await session.controller.query(None, timeout)
+    return to_shard_map(await session.controller.query(None, timeout))
+
+
+def to_shard_map(config: Config) -> ShardMap:
     shards = tuple(ShardInfo(shard.id, shard.start, shard.end, shard.gid) for shard in config.shards())
     return ShardMap(config.num, shards, {gid: group.addresses for gid, group in config.groups.items()})
 

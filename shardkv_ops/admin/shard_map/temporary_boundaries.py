@@ -1,9 +1,9 @@
-"""Removes the shard boundaries that automatic balancing created for the keys of a benchmark.
+"""Removes the shard boundaries that automatic balancing created for a temporary load, such as a benchmark.
 
-The balancer cannot tell a benchmark from real load, and splits shards for it. Once the keys are deleted, such a
-boundary divides nothing. A boundary stays if an operator created it, if it divides a shard that the benchmark
-did not use, if a shard next to it is pinned, or if removing it would migrate more than a few keys of other
-users or leave a group without a shard.
+The balancer cannot tell such a load from a real one, and splits shards for it. Once the keys are deleted, such
+a boundary divides nothing. A boundary stays if an operator created it, if it divides a shard that the load did
+not use, if a shard next to it is pinned, or if removing it would migrate more than a few keys of other users or
+leave a group without a shard.
 
 Each merge is requested as an automatic change (`pb.Act`). So it is atomic, it leaves the operators' pins and
 boundaries alone, and it is rejected if someone else has changed the map meanwhile.
@@ -29,11 +29,15 @@ LAST_REPORT_SECONDS = 2.0
 
 
 async def remove_boundaries(
-    session: Session, before: Config, keys: list[bytes] | None, timeout: float, show: Callable[[str], None]
+    session: Session,
+    since: int,
+    is_affected: Callable[[bytes], bool],
+    timeout: float,
+    show: Callable[[str], None],
 ) -> list[bytes]:
-    """Undo the automatic splits since `before`, newest first. Returns the boundaries that could not be removed.
+    """Undo the automatic splits after configuration `since`, newest first. Returns the boundaries that stay.
 
-    `keys` is a sample of the benchmark's keys, or None if they may be in any shard.
+    `is_affected` says whether a boundary lies in a shard that the load has used.
     Raises AccessDenied, AdminRefused, ControllerUnavailable, ShardKVError.
     """
     controller = session.controller
@@ -41,14 +45,11 @@ async def remove_boundaries(
     if any(status and status.auto.mode == ON for status in statuses):
         await asyncio.sleep(LAST_REPORT_SECONDS)
     config = await controller.query(None, timeout)
-    boundaries = await _automatic_boundaries(session, before.num, config, timeout)
-    if keys is not None:
-        used_shards = {before.lookup(key).id for key in keys}
-        boundaries = [key for key in boundaries if before.lookup(key).id in used_shards]
+    boundaries = await _automatic_boundaries(session, since, config, timeout)
     remaining = []
-    for key in reversed(boundaries):
+    for key in filter(is_affected, reversed(boundaries)):
         show("merging the shards that were split for the benchmark")
-        if not await _remove(session, key, before.num, timeout):
+        if not await _remove(session, key, since, timeout):
             remaining.append(key)
     return remaining
 

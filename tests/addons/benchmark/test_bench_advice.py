@@ -32,7 +32,7 @@ def test_a_rejected_certificate_is_no_reason_to_start_a_cluster(monkeypatch, wor
     job = mock.Mock(blocking=False, timeout=0.0, plan=mock.Mock(seconds=None))
     monkeypatch.setattr(workers, "_with_tasks", lambda job, number, pipe: work(error, pipe))
     monkeypatch.setattr(workers, "_end_with_parent", lambda: None)
-    monkeypatch.setattr(workers, "slow_calls", mock.Mock())  # A worker disables this logger for good.
+    monkeypatch.setattr(workers, "slow_calls_log", mock.Mock())  # A worker disables this logger for good.
     monkeypatch.setattr(workers, "ELECTION_SECONDS", -1.0)
     ours, theirs = Pipe()
     with ours, theirs, pytest.raises(Unavailable, match="in any words") as failed:

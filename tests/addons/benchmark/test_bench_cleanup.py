@@ -9,9 +9,7 @@ import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.split_keys import has_sequential_keys
-from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config
-from shardkv_ops.admin.shard_map.temporary_boundaries import MAX_MIGRATED_KEYS, remove_boundaries
 from shardkv_addons.benchmark.cli.bench_view import LiveView
 from shardkv_addons.benchmark.driver import _async_operations, _blocking_operations, clear
 from shardkv_addons.benchmark.workload import (
@@ -22,8 +20,9 @@ from shardkv_addons.benchmark.workload import (
     Workload,
     parse_mix,
 )
-from shardkv_ops.admin.session import Session
-from tests.sim.environment.network import SimDialer
+from shardkv_ops.admin.api.calls import to_shard_map
+from shardkv_ops.admin.shard_map.temporary_boundaries import MAX_MIGRATED_KEYS
+from tests.sim.workloads.administration import administration
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
@@ -73,10 +72,8 @@ async def split_automatically(world: World, key: bytes, to: int = 0) -> None:
 async def clean_up(
     world: World, before: Config, name: str = "bench:1", keys: list[bytes] | None = None
 ) -> list[bytes]:
-    dialer = SimDialer(world.network, name)
-    session = Session(tuple(world.controllers), cast(Any, dialer))
-    session.controller = ControllerClient(world.controllers, dialer, Random(name))
-    return await remove_boundaries(session, before, keys, 60, print)
+    admin = administration(world, name, timeout=60, seed=name)
+    return await admin.remove_boundaries(to_shard_map(before), keys, print)
 
 
 async def starts(world: World) -> list[bytes]:

@@ -26,6 +26,7 @@ from shardkv_addons.benchmark.workload import (
     Workload,
     zipfian_ranks,
 )
+from shardkv_ops.admin.api.calls import to_shard_map
 from tests.sim.world import in_world
 
 PUTS = Workload(*WORKLOADS["put"], 3000, 1, name=random_run_name())
@@ -35,14 +36,18 @@ def map_of(*boundaries):
     """A map with one group for each shard."""
     ranges = enumerate(zip((b"", *boundaries), (*boundaries, b""), strict=True), 1)
     shards = [Shard(gid, start, end, gid, 1, gid) for gid, (start, end) in ranges]
-    return Config.of(1, shards, [Group(shard.gid, (f"g{shard.gid}:1",)) for shard in shards])
+    return to_shard_map(Config.of(1, shards, [Group(shard.gid, (f"g{shard.gid}:1",)) for shard in shards]))
+
+
+def groups_in(shard_map):
+    return lambda key: shard_map.shard_for(key).gid
 
 
 GROWN = map_of(b"OO", b"gg")  # Growth from one group to three leaves a half and two quarters.
 
 
 @pytest.mark.parametrize(
-    ("config", "prefix", "keys", "counts"),
+    ("shard_map", "prefix", "keys", "counts"),
     [
         (GROWN, b"", 3, {1: 1, 2: 1, 3: 1}),
         (GROWN, b"", 30_000, {1: 10_000, 2: 10_000, 3: 10_000}),
@@ -51,24 +56,24 @@ GROWN = map_of(b"OO", b"gg")  # Growth from one group to three leaves a half and
         (map_of(b"m", b"\x80"), b"", 30, {1: 15, 2: 15}),
     ],
 )
-def test_each_reachable_group_gets_the_same_number_of_keys(config, prefix, keys, counts):
-    workload = replace(PUTS, keys=keys, prefix=prefix).spread_over(config)
+def test_each_reachable_group_gets_the_same_number_of_keys(shard_map, prefix, keys, counts):
+    workload = replace(PUTS, keys=keys, prefix=prefix).spread_over(groups_in(shard_map))
     all_keys = set(workload.keys_of(range(keys)))
-    assert Counter(config.lookup(key).gid for key in all_keys) == counts
+    assert Counter(shard_map.shard_for(key).gid for key in all_keys) == counts
     assert {key[:-12] for key in all_keys} <= set(workload.prefixes())
-    assert {config.lookup(key).gid for key in workload.sample_keys()} == counts.keys()
+    assert {shard_map.shard_for(key).gid for key in workload.sample_keys()} == counts.keys()
 
 
 def test_a_transaction_across_groups_has_keys_of_two_groups_and_loads_all_evenly():
-    source = OperationGenerator(PUTS.spread_over(GROWN), 0, 1, Random(1))
+    source = OperationGenerator(PUTS.spread_over(groups_in(GROWN)), 0, 1, Random(1))
     keys = [source.draw_key() for _ in range(900)]
-    pairs = Counter((GROWN.lookup(key).gid, GROWN.lookup(source.far_from(key)).gid) for key in keys)
+    pairs = Counter((GROWN.shard_for(key).gid, GROWN.shard_for(source.far_from(key)).gid) for key in keys)
     assert len(pairs) == 6 and all(first != second for first, second in pairs)
     assert min(pairs.values()) > 100
 
 
 def test_with_one_group_a_far_key_is_in_the_other_half_of_the_keys():
-    source = OperationGenerator(PUTS.spread_over(map_of()), 0, 1, Random(1))
+    source = OperationGenerator(PUTS.spread_over(groups_in(map_of())), 0, 1, Random(1))
     pairs = [sorted((key, source.far_from(key))) for key in (source.draw_key() for _ in range(100))]
     assert max(lower for lower, _ in pairs) < min(upper for _, upper in pairs)
 
@@ -77,14 +82,14 @@ def test_a_kept_series_has_the_keys_of_release_0_18_on_any_map():
     digest = hashlib.sha256()
     for shape in SHAPES:
         series = replace(PUTS, shape=shape, name="series", is_kept=True, prefix=b"app/")
-        digest.update(b"\n".join(series.spread_over(map_of(b"app/a")).keys_of(range(1000))))
+        digest.update(b"\n".join(series.spread_over(groups_in(map_of(b"app/a"))).keys_of(range(1000))))
     assert digest.hexdigest()[:16] == "fc58e4fb2920ef69"
 
 
 @pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
 async def test_both_cleanups_find_keys_that_were_placed_by_the_map(world):
-    clerk, workload = world.clerk(), replace(PUTS, keys=30).spread_over(GROWN)
+    clerk, workload = world.clerk(), replace(PUTS, keys=30).spread_over(groups_in(GROWN))
     source = OperationGenerator(workload, 0, 1, Random(1))
     await clerk.put("eu/other/000000000001", "stays")
     await preload(clerk, source, workload.keys_of(range(30)), 4)
@@ -112,7 +117,9 @@ async def test_both_cleanups_find_keys_that_were_placed_by_the_map(world):
 def test_an_uneven_load_gets_a_warning_with_its_reason(fields, counts, reason):
     interval = Interval(by_group=Counter(dict(enumerate(counts, 1))))
     interval.by_kind[0].add_all([0.001] * sum(counts))
-    lines = explain_uneven_load(RunResults({0: interval}), replace(PUTS, **fields).spread_over(GROWN), GROWN)
+    lines = explain_uneven_load(
+        RunResults({0: interval}), replace(PUTS, **fields).spread_over(groups_in(GROWN)), GROWN
+    )
     assert [reason in line for line in lines] == ([] if reason is None else [True]), lines
 
 
@@ -121,13 +128,13 @@ def test_each_latency_counts_for_the_group_of_its_key(blocking):
     served, total = Counter(), Interval()
 
     def put(key, value, ttl):
-        served[GROWN.lookup(key).gid] += 1
+        served[GROWN.shard_for(key).gid] += 1
         return None if blocking else asyncio.sleep(0)
 
     def emit(index, interval):
         total.merge(Interval.decode(interval.encode()))
 
-    recorder = Recorder(dict, emit, lambda key: (0, GROWN.lookup(key).gid))
+    recorder = Recorder(dict, emit, lambda key: (0, GROWN.shard_for(key).gid))
     source, plan = OperationGenerator(PUTS, 0, 1, Random(1)), LoadPlan(1, 100, None, None, 0, "leader")
     if blocking:
         drive_threads(SimpleNamespace(put=put), source, plan, recorder)

@@ -1,15 +1,10 @@
 """`bench` records each change of the shard map in words, and when each move ends."""
 
 import asyncio
-from random import Random
 
 import pytest
 
-from shardkv.shardctrler.client import ControllerClient
-from shardkv_ops.admin.shard_map.following import MapFollower
-from shardkv_addons.benchmark.results import SeenConfig
-from shardkv_ops.admin.session import Session
-from tests.sim.environment.network import SimDialer
+from tests.sim.workloads.administration import administration
 from tests.sim.world import in_world
 
 two_groups = in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
@@ -36,20 +31,20 @@ async def check_a_move_from_a_dead_source(world, begins_before_the_run):
     if begins_before_the_run:
         await world.move(shard.id, target)
         await asyncio.sleep(5)
-    dialer = SimDialer(world.network, "bench:1")
-    session = Session(tuple(world.controllers), dialer)
-    session.controller = ControllerClient(world.controllers, dialer, Random(1))
-    configs, events = [SeenConfig(0.0, (await world.config()).num)], []
-    following = asyncio.create_task(MapFollower(session, configs, events).run())
+    admin = administration(world, "bench:1", timeout=10)
+    changes, ends = [], []
+    follow = admin.follow(
+        (await world.config()).num, lambda *change: changes.append(change), lambda _, text: ends.append(text)
+    )
+    following = asyncio.create_task(follow)
     if not begins_before_the_run:
         await world.move(shard.id, target)
     await asyncio.sleep(20)
     change = f"configuration {before.num + 1}: shard {shard.id} moves from group {shard.gid} to group {target}"
-    assert [event.text for event in events] == ([] if begins_before_the_run else [change])
+    expected = [] if begins_before_the_run else [(before.num + 1, change)]
+    assert (changes, ends) == (expected, [])
 
-    events.clear()
     await world.start(source)
     await asyncio.sleep(60)
     following.cancel()
-    assert [event[1:] for event in events] == [(f"1 move ends: group {target} serves shard {shard.id}", True)]
-    assert configs[-1].num == before.num + 1
+    assert (changes, ends) == (expected, [f"1 move ends: group {target} serves shard {shard.id}"])

@@ -10,12 +10,13 @@ from shardkv_addons.benchmark.cli import bench
 from shardkv_addons.benchmark.idle_groups import explain_idle_groups
 from shardkv_addons.benchmark.results import Interval, RunResults
 from shardkv_addons.benchmark.workload import WORKLOADS, Workload
+from shardkv_ops.admin.api.calls import to_shard_map
 from shardkv_ops.cli.main import main
 from tests.helpers.refusals import assert_refused
 
 # Group 3 has no printable keys, and group 4 has no shard.
 SHARDS = [Shard(1, b"", b"O", 1, 1, 1), Shard(2, b"O", b"\x80", 2, 1, 2), Shard(3, b"\x80", b"", 3, 1, 3)]
-CONFIG = Config.of(1, SHARDS, [Group(gid, (f"g{gid}:1",)) for gid in (1, 2, 3, 4)])
+SHARD_MAP = to_shard_map(Config.of(1, SHARDS, [Group(gid, (f"g{gid}:1",)) for gid in (1, 2, 3, 4)]))
 
 
 @pytest.mark.parametrize(
@@ -31,16 +32,16 @@ CONFIG = Config.of(1, SHARDS, [Group(gid, (f"g{gid}:1",)) for gid in (1, 2, 3, 4
     ],
 )
 def test_each_idle_group_gets_its_reason(shape, busy, errors, beginnings):
-    interval, results = Interval(errors=errors), RunResults(seconds=1.0, groups=set(CONFIG.groups))
+    interval, results = Interval(errors=errors), RunResults(seconds=1.0, groups=set(SHARD_MAP.groups))
     interval.by_kind[0].add_all([0.001] * len(busy))
     interval.by_group.update(busy)
     results.add(0, interval)
-    lines = explain_idle_groups(results, Workload(*WORKLOADS["put"], 100, 1, shape), CONFIG)
+    lines = explain_idle_groups(results, Workload(*WORKLOADS["put"], 100, 1, shape), SHARD_MAP)
     assert len(lines) == len(beginnings) and all(map(str.startswith, lines, beginnings)), lines
 
 
 def run_with_plot(path, monkeypatch):
-    monkeypatch.setattr(bench, "find_controllers", lambda: pytest.fail("the run has begun"))
+    monkeypatch.setattr(bench, "Job", lambda **_: pytest.fail("the run has begun"))
     return CliRunner().invoke(main, ["bench", "--plot", str(path)])
 
 

@@ -14,6 +14,8 @@ from shardkv_addons.benchmark.cli import bench
 from shardkv_addons.benchmark.leftovers import Cleanup
 from shardkv_addons.benchmark.results import Interval, RunResults
 from shardkv_addons.benchmark.workers import MAX_CALLERS
+from shardkv_ops.admin.api.calls import to_shard_map
+from shardkv_ops.cli import interface
 from shardkv_ops.cli.main import main
 
 
@@ -23,7 +25,7 @@ def steps():
     names += ("find_lookalike",)
     with mock.patch.multiple(bench, autospec=True, **dict.fromkeys(names, mock.DEFAULT)) as doubles:
         steps = SimpleNamespace(**doubles)
-        steps._query_map.return_value = Config()
+        steps._query_map.return_value = to_shard_map(Config())
         steps.find_lookalike.return_value = None
         steps.run.side_effect = begun_load()
         steps.run_at_multiple.return_value = results_of(), 100.0
@@ -211,7 +213,7 @@ def test_the_command_that_deletes_the_keys_has_the_connection_options(steps, tmp
     (tmp_path / "file").touch()
     monkeypatch.setenv("SHARDKV_TLS_CRL", "file")  # A variable applies to the next command too.
     steps.delete_keys.side_effect = Unavailable("no reply")
-    with mock.patch.multiple(bench, find_tls=mock.DEFAULT, find_login=mock.DEFAULT):
+    with mock.patch.multiple(interface, find_tls=mock.DEFAULT, find_login=mock.DEFAULT):
         result = run_bench(*options.split())
     assert result.stderr.count(f" --controllers c:1 {options}` deletes them") == 2
 
@@ -225,8 +227,9 @@ def test_the_command_that_deletes_the_keys_has_the_connection_options(steps, tmp
     ],
 )
 def test_clean_generates_no_load_and_reports_what_it_has_left(steps, cleanup, status, text):
-    with mock.patch.multiple(
-        bench, AsyncShardClerk=mock.MagicMock(), remove_leftovers=mock.AsyncMock(return_value=cleanup)
+    with (
+        mock.patch.object(interface.Invocation, "open_async_clerk"),
+        mock.patch.object(bench, "remove_leftovers", return_value=cleanup),
     ):
         result = run_bench("--clean", "a", "--prefix", "b", "--keys", "5")
     assert result.exit_code == status and text in result.output and not steps.run.called

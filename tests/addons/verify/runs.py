@@ -5,6 +5,8 @@ from random import Random
 
 from shardkv.client import AsyncShardClerk
 from shardkv_addons.verify.run import Plan, Verification
+from shardkv_ops.admin.api.calls import to_shard_map
+from tests.sim.workloads.administration import administration
 
 NAME = "0123abcd"
 
@@ -12,12 +14,13 @@ NAME = "0123abcd"
 class Run:
     """A run that has started. Await it for its report."""
 
-    def __init__(self, world, config, clerk_class, plan):
+    def __init__(self, world, shard_map, clerk_class, plan):
         self.lines = []
         self.verification = Verification(plan, Random(1), self.lines.append)
         self.report = self.verification.report
         clerks = [world.clerk(plan.timeout, clerk_class) for _ in range(3)]
-        self._task = asyncio.create_task(self.verification.run(clerks, world.controller, config))
+        admin = administration(world, "verify:1", plan.timeout)
+        self._task = asyncio.create_task(self.verification.run(clerks, admin, shard_map))
 
     def __await__(self):
         return self._task.__await__()
@@ -32,7 +35,11 @@ class Run:
 
 async def start(world, seconds, clerk_class=AsyncShardClerk, **options):
     plan = Plan(NAME, seconds, **{"rate": 50.0, "timeout": 5.0, **options})
-    return Run(world, await world.config(), clerk_class, plan)
+    return Run(world, await shard_map_of(world), clerk_class, plan)
+
+
+async def shard_map_of(world):
+    return to_shard_map(await world.config())
 
 
 async def stored_keys(world):

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.shardctrler.shard_map import Shard, inside
+from shardkv.shardctrler.shard_map import inside
 from shardkv_addons.verify.placement import key_pattern, place_site, range_below
 
 NAME = "0123abcd"
@@ -33,7 +33,7 @@ def test_a_site_has_the_shortest_stem_that_fits(start, end, stem):
 @given(BOUNDARY, BOUNDARY, BOUNDARY)
 def test_every_shard_with_room_below_the_prefix_gets_a_site_there(one, other, prefix):
     start, end = (min(one, other), max(one, other)) if one != other else (one, b"")
-    bounds = range_below(prefix, Shard(1, start, end))
+    bounds = range_below(prefix, start, end)
     if bounds is None:
         assert not inside(prefix, start, end) and not start.startswith(prefix)
     elif (site := place_site(*bounds, NAME, 7)) is None:

@@ -9,7 +9,7 @@ from shardkv.client import AsyncShardClerk, Busy, ShardKVError
 from shardkv.raft.protocol.space import Space
 from shardkv_addons.verify import report as reporting
 from shardkv_addons.verify.sweep import delete_run, find_foreign_key
-from tests.addons.verify.runs import NAME, start, stored_keys
+from tests.addons.verify.runs import NAME, shard_map_of, start, stored_keys
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
 from tests.sim.loop import world_time
@@ -160,12 +160,12 @@ async def test_a_dead_group_gives_no_verdict_in_time_and_does_not_starve_the_oth
     assert report.longest_outages[1] == 0 and len(run.printed("outage: calls to group 2")) == 1
     assert [line for line in report.summary() if line.startswith("group 2") and "has not recovered" in line]
 
-    config = await world.config()
-    deleted, error = await delete_run(world.clerk(2.0), config, NAME, b"")
+    shard_map = await shard_map_of(world)
+    deleted, error = await delete_run(world.clerk(2.0), shard_map, NAME, b"")
     assert deleted and error is not None
     await world.start_all()
-    assert await delete_run(world.clerk(), config, "ffffffff", b"") == (0, None)
-    deleted, error = await delete_run(world.clerk(), config, NAME, b"")
+    assert await delete_run(world.clerk(), shard_map, "ffffffff", b"") == (0, None)
+    deleted, error = await delete_run(world.clerk(), shard_map, NAME, b"")
     assert deleted and error is None and await stored_keys(world) == []
 
 
@@ -326,14 +326,14 @@ def test_outages_beyond_a_limit_are_only_counted():
 
 @small_world
 async def test_other_keys_are_found_beside_a_dead_group_but_those_of_runs_do_not_count(world):
-    clerk, config = world.clerk(2.0), await world.config()
+    clerk, shard_map = world.clerk(2.0), await shard_map_of(world)
     await clerk.put(b"/shardkv-verify/ffffffff/1/r0.1", "")
-    assert await find_foreign_key(clerk, config) is None
+    assert await find_foreign_key(clerk, shard_map) is None
     world.kill(world.of(2)[0])
     with pytest.raises(ShardKVError):
-        await find_foreign_key(clerk, config)
+        await find_foreign_key(clerk, shard_map)
     await clerk.put("A", "")
-    assert await find_foreign_key(clerk, config) == b"A"
+    assert await find_foreign_key(clerk, shard_map) == b"A"
 
 
 @pytest.mark.costly

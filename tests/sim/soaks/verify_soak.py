@@ -13,10 +13,10 @@ from random import Random
 
 from shardkv.client.errors import SessionExpired
 from shardkv.server.migration.options import MigrationOptions
-from shardkv.shardctrler.client import ControllerClient
 from shardkv_addons.verify.run import Plan, Verification
+from shardkv_ops.admin.api.calls import to_shard_map
 from tests.sim import loop
-from tests.sim.environment.network import SimDialer, three_sites
+from tests.sim.environment.network import three_sites
 from tests.sim.faults.strikes import StrikingFaults, short_session_pages
 from tests.sim.seeds import run_command
 from tests.sim.soaks.soak import (
@@ -28,6 +28,7 @@ from tests.sim.soaks.soak import (
     join_if_empty,
     settings_of,
 )
+from tests.sim.workloads.administration import administration
 from tests.sim.world import World
 
 NAME = "0123abcd"
@@ -66,9 +67,9 @@ async def _scenario(world: World, rng: Random, seed: int) -> Counter[str]:
     lines: list[str] = []
     verification = Verification(plan, Random(seed), lines.append)
     clerks = [world.clerk(plan.timeout) for _ in range(3)]
-    controller = ControllerClient(world.controllers, SimDialer(world.network, "verify:1"), Random(seed))
+    admin = administration(world, "verify:1", plan.timeout, seed)
     config = await world.config()
-    running = asyncio.create_task(verification.run(clerks, controller, config))
+    running = asyncio.create_task(verification.run(clerks, admin, to_shard_map(config)))
 
     # A strike may split a shard at one of these keys, which lie among those of the run's first sites.
     targets = [

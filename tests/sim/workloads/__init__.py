@@ -20,5 +20,6 @@ A workload starts callers in a world, records what they see, and checks that aga
     registrations.py     processes that register themselves
     queues.py            a work queue
     console.py           an operator's command line
+    administration.py    an add-on's connection for administration
     timeouts.py          the check that each call of any workload ends by its timeout
 """
