@@ -216,7 +216,17 @@ def test_the_cache_stays_small_and_ends_once_writes_have_outweighed_it(monkeypat
     assert count_page(engine)[2] == 5000
     bounds = len(engine.key_counts.bounds)
     assert 0 < bounds <= 1000 // key_counts.BOUND_OVERHEAD_BYTES + 2
-    write(engine, {b"s%d" % number: b"" for number in range(key_counts.BLOCK_KEYS * bounds)})
+    write(engine, {b"s%d" % number: b"" for number in range(key_counts.BLOCK_KEYS * (bounds - 1))})
     assert engine.key_counts.bounds
-    write(engine, {b"s": b""})
+    write(engine, {b"s%d" % number: b"" for number in range(bounds + 1)})
     assert not engine.key_counts.bounds
+
+
+def test_writes_stop_paying_for_a_cache_whose_blocks_they_have_invalidated(monkeypatch):
+    monkeypatch.setattr(key_counts, "BLOCK_KEYS", 100)
+    engine, rng = filled(5000), Random(1)
+    count_page(engine)
+    for _ in range(10 * len(engine.key_counts.bounds)):
+        write(engine, {b"d%04d" % rng.randrange(5000): b""})
+    assert not engine.key_counts.bounds
+    assert count_page(engine)[2] == 5000
