@@ -283,9 +283,11 @@ class Channel:
 def _address(name: Any) -> str:
     if not isinstance(name, tuple):  # The socket is closed, or is not an internet socket.
         return "?"
+    ip, port = name[:2]
+    if ":" not in ip:
+        return f"{ip}:{port}"  # The kernel reports an IPv4 address in only one form.
     # Both ends must get the same text for the channel binding. So drop the zone of an IPv6 address, which is
     # local to a machine, and unwrap an IPv4 address that a dual-stack socket reports as ::ffff:10.0.0.1.
-    ip, port = name[:2]
     ip_without_zone, _, _ = ip.partition("%")
     try:
         host = ipaddress.ip_address(ip_without_zone)

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import ip_address
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
@@ -312,6 +312,7 @@ def is_missing_name(error: Exception) -> bool:
     return isinstance(error, socket.gaierror) and error.errno in _MISSING
 
 
+@lru_cache  # Each call to the controllers checks all their hosts, and parsing one is slow.
 def is_ip_address(host: str) -> bool:
     try:
         ip_address(host)

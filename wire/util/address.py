@@ -10,6 +10,7 @@ from random import Random
 
 MAX_HOST_BYTES = 255  # The DNS limit for a name.
 MAX_LABEL = 63  # The DNS limit for the characters between two dots.
+NOT_IN_HOSTS = frozenset(" /@,[]")
 IPV6_CHARACTERS = frozenset("0123456789abcdefABCDEF:.")
 _TOKEN_LIKE = re.compile(r"[\w+/=-]{32,}")  # A string this long may be a token, so error messages hide it.
 # A long string of this form is a host name, and is not hidden.
@@ -27,8 +28,8 @@ def split_address(address: str) -> tuple[str, int]:
     is_valid = (
         len(address) <= MAX_HOST_BYTES + 6
         and 0 < len(host) <= MAX_HOST_BYTES
-        and host.isprintable()
-        and not any(c.isspace() or c in "/@,[]" for c in host)
+        and host.isprintable()  # The space is the only white space that is printable.
+        and NOT_IN_HOSTS.isdisjoint(host)
         and port.isascii()
         and port.isdecimal()
         and 0 < int(port) < 65536
