@@ -10,6 +10,4 @@ Begin with `files.py`, which chooses a file's format. Every source produces the 
 
 `row_keys.py` checks that no two rows of a table have the same key, and `distinct_keys.py` counts the keys of a
 load. `spool.py` keeps the records of checked files until they are loaded.
-
-It may import `resp/__init__.py`, for the default prefix of the Redis proxy.
 """

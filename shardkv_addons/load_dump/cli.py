@@ -13,7 +13,6 @@ from pathlib import Path
 
 import click
 
-from shardkv.client import ShardClerk
 from shardkv.wire.util.text import plural
 from shardkv_addons.load_dump.csv_table import DIALECTS
 from shardkv_addons.load_dump.files import (
@@ -27,18 +26,17 @@ from shardkv_addons.load_dump.files import (
 )
 from shardkv_addons.load_dump.records import Columns, Report
 from shardkv_addons.load_dump.transfer import Importer, dump_keys, entries_to_dump, open_inputs, open_output
-from shardkv_addons.resp import PREFIX as PROXY_PREFIX
 from shardkv_ops.admin.data.key_sample import KeySample
 from shardkv_ops.admin.errors import Failed, convert_errors
-from shardkv_ops.cli.shared.clerk import open_clerk
+from shardkv_ops.cli.interface import Invocation, cluster_command
 from shardkv_ops.cli.shared.common import MAX_NUMBER, NonEmptyPath
-from shardkv_ops.cli.shared.key_arguments import escaped_option, key_bytes, warn_about_escapes
-from shardkv_ops.cli.shared.options import cluster_options
-from shardkv_ops.cli.shared.output import format_bytes, format_value, print_json, print_line, print_result, warn
+from shardkv_ops.cli.shared.key_arguments import escaped_option, warn_about_escapes
+from shardkv_ops.cli.shared.output import format_bytes, format_value
 from shardkv_ops.cli.shared.progress import counting_keys
 
 # The garbage collector runs after this many new objects, which is more than the batches in flight have.
 GC_THRESHOLD = 100_000
+PROXY_PREFIX = "redis/"  # The default of `serve redis --prefix`.
 COLUMN_OPTIONS = "--key-column, --value-column or --ttl-column"
 
 
@@ -68,10 +66,6 @@ def _sigterm_interrupts() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, previous)
-
-
-def _notify(text: str) -> None:
-    print_line(f"shardkv: {text}", err=True)
 
 
 # ---- Loading
@@ -146,10 +140,11 @@ def _parse_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
     "--under", default="", metavar="PREFIX", help="Prepend this to each key. --escaped applies only here."
 )
 @escaped_option
-@cluster_options("keys, ok")
+@cluster_command("keys, ok")
 @_sigterm_interrupts()
 @_rare_garbage_collections()
 def load(
+    invocation: Invocation,
     files: tuple[str, ...],
     form: str | None,
     no_header: bool,
@@ -163,8 +158,6 @@ def load(
     after: int,
     source: str | None,
     under: str,
-    timeout: float,
-    output: str,
 ) -> None:
     """Load keys and values from JSON Lines, CSV or Redis. A dash, or no FILE, stands for standard input.
 
@@ -232,8 +225,12 @@ def load(
         raise click.UsageError(f"--format map and --no-header take no --row-key, {COLUMN_OPTIONS}")
     if header_line is not None and (has_no_names or form == "jsonl" or source is not None):
         raise click.UsageError("--header-line is only for CSV files with a header")
-    importer = Importer(partial(open_clerk, timeout, ShardClerk), counting_keys, _notify, _make_room)
-    prefix = key_bytes(under)
+
+    def make_room(sample: KeySample) -> None:
+        invocation.administer(lambda admin: admin.make_room(sample, invocation.warn))
+
+    importer = Importer(invocation.open_clerk, counting_keys, invocation.warn, make_room)
+    prefix = invocation.key(under)
     if source is not None:
         if files or after:
             raise click.UsageError("--from takes neither FILE nor --after")
@@ -241,7 +238,7 @@ def load(
             raise click.UsageError(f"--from takes no --dialect, --format, {COLUMN_OPTIONS}")
         loaded, database = importer.copy_from_redis(source, prefix)
         importer.report.note(_describe_proxy_prefix(database, prefix))
-        return _report_load(loaded, importer.report, output)
+        return _report_load(invocation, loaded, importer.report)
     if any("://" in name for name in files):
         raise click.UsageError("FILE cannot be a URL: to copy a Redis, use --from redis://HOST:PORT/DATABASE")
     if not files and sys.stdin.isatty():
@@ -257,15 +254,7 @@ def load(
     )
     with open_inputs(files or ("-",), read, prefix) as inputs:
         loaded = importer.load_files(inputs, after, needs_unique_keys=columns.is_whole_row)
-    _report_load(loaded, importer.report, output)
-
-
-def _make_room(sample: KeySample) -> None:
-    # A small load starts sooner without these imports.
-    from shardkv_ops.admin.data.pre_split import make_room
-    from shardkv_ops.cli.shared.session import with_session
-
-    with_session(lambda session: make_room(session, sample, _notify))
+    _report_load(invocation, loaded, importer.report)
 
 
 def _choose_columns(columns: Columns, row_key: str | None, source: str | None) -> Columns:
@@ -291,11 +280,11 @@ def _describe_proxy_prefix(database: int, under: bytes) -> str:
     )
 
 
-def _report_load(loaded: int, report: Report, output: str) -> None:
+def _report_load(invocation: Invocation, loaded: int, report: Report) -> None:
     """Print the result of a load. Raises Failed if any keys were skipped, or the source lacks some."""
     summary = f"{plural(loaded, 'key was', 'keys were')} loaded"
     for note in report.notes:
-        _notify(note)
+        invocation.warn(note)
     if report.gaps:
         summary = f"{report.gaps[0]}. {summary}"
     if report.left_out:
@@ -306,7 +295,7 @@ def _report_load(loaded: int, report: Report, output: str) -> None:
         raise Failed(f"{summary}, and these were not: {'; '.join(reasons)}", kind="LeftOut")
     if report.gaps:
         raise Failed(summary, kind="LeftOut")
-    print_result(output, {"ok": True, "keys": loaded}, summary)
+    invocation.report({"ok": True, "keys": loaded}, summary)
 
 
 # ---- Dumping
@@ -338,17 +327,16 @@ def _parse_file(_: click.Context, __: click.Parameter, name: str | None) -> Path
 @click.option(
     "--apostrophe", is_flag=True, help="In CSV, protect formulas by a leading apostrophe instead of base64."
 )
-@cluster_options("keys, ok, skipped_locks, snapshot")
+@cluster_command("keys, ok, skipped_locks, snapshot")
 @_sigterm_interrupts()
 @_rare_garbage_collections()
 def dump(
+    invocation: Invocation,
     file: Path | None,
     prefix: str,
     form: str | None,
     snapshot: bool,
     apostrophe: bool,
-    timeout: float,
-    output: str,
 ) -> None:
     """Write keys and values to FILE, as JSON Lines or CSV.
 
@@ -372,22 +360,22 @@ def dump(
       shardkv dump --prefix user/ users.csv
     """
     name = "" if file is None or str(file) == "-" else str(file)
-    if output == "json" and not name:
+    if invocation.output == "json" and not name:
         raise click.UsageError("-o json needs FILE, because the keys go to standard output")
     with convert_errors(UnsupportedFormat, click.UsageError):
         form = form or format_for(name)
         header, line_of = writer_for(form, apostrophe)
     if apostrophe and form == "jsonl":
-        warn("shardkv: --apostrophe is ignored for JSON Lines")
-    wanted = key_bytes(prefix)
+        invocation.warn("--apostrophe is ignored for JSON Lines")
+    wanted = invocation.key(prefix)
     to_terminal = not name and sys.stdout.isatty()
     with (
-        open_clerk(timeout, ShardClerk) as clerk,
+        invocation.open_clerk() as clerk,
         counting_keys(
             "dumped", ": repeat the command to get a complete dump", is_shown=not to_terminal
         ) as count,
         open_output(file) as raw,  # A file that cannot be written fails before a snapshot is taken.
-        entries_to_dump(clerk, wanted, snapshot, _notify) as entries,
+        entries_to_dump(clerk, wanted, snapshot, invocation.warn) as entries,
         compressed(raw, name) as stream,
     ):
         write = (lambda line: click.echo(format_value(line), nl=False)) if to_terminal else stream.write
@@ -396,8 +384,6 @@ def dump(
     if not keys:
         warn_about_escapes(prefix)
     if locks:
-        _notify(f"skipped {plural(locks, 'lock or registration', 'locks and registrations')}")
-    if output == "json":
-        print_json({"ok": True, "keys": keys, "skipped_locks": locks, "snapshot": snapshot})
-    elif name:
-        print_line(f"{plural(keys, 'key is', 'keys are')} in {file}")
+        invocation.warn(f"skipped {plural(locks, 'lock or registration', 'locks and registrations')}")
+    lines = [f"{plural(keys, 'key is', 'keys are')} in {file}"] if name else []
+    invocation.report({"ok": True, "keys": keys, "skipped_locks": locks, "snapshot": snapshot}, *lines)

@@ -7,8 +7,7 @@ import json
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from shardkv.wire.util.bounded_json import MAX_DEPTH
-
+MAX_DEPTH = 32  # The limit for nested arrays and objects, which bounds the recursion.
 TOO_DEEP = f"the JSON is nested more than {MAX_DEPTH} deep"
 
 

@@ -23,11 +23,12 @@ from redis.exceptions import (
 )
 from redis.retry import Retry
 
-from shardkv.wire.kv.frames import Limits
+from shardkv import Limits
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 from shardkv.wire.util.address import check_user_address
 from shardkv.wire.util.text import plural
 from shardkv_addons.load_dump.records import Record, Report
+from shardkv_ops.admin.errors import Failed
 
 # The COUNT of each SCAN.
 PAGE_KEYS = 1000
@@ -46,7 +47,7 @@ RESHARDED = (
 )
 
 
-class RedisFailure(Exception):
+class RedisFailure(Failed):
     """The copy cannot start or continue. The message never contains a password."""
 
 

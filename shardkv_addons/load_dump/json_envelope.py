@@ -8,8 +8,7 @@ An array holds rows if one of its elements is an object with the key's field.
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from shardkv.wire.util.bounded_json import MAX_DEPTH
-from shardkv_addons.load_dump.exact_json import Object
+from shardkv_addons.load_dump.exact_json import MAX_DEPTH, Object
 
 
 class RowArray(NamedTuple):

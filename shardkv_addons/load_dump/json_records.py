@@ -20,8 +20,8 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any
 
-from shardkv.wire.util.bounded_json import MAX_BYTES
 from shardkv.wire.util.text import format_mib
+from shardkv.wire.util.text_files import MAX_BYTES
 from shardkv_addons.load_dump import exports
 from shardkv_addons.load_dump.exact_json import Number, Object, fields_of, parse, quote, serialize
 from shardkv_addons.load_dump.json_envelope import RowArray, fields_outside, is_row, row_arrays

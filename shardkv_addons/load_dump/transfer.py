@@ -21,11 +21,12 @@ from math import inf
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
-from shardkv.client import (
+from shardkv import (
     BadRequest,
     Busy,
     DeadlineExceeded,
     Entry,
+    Limits,
     OutOfSpace,
     PermissionDenied,
     ShardClerk,
@@ -35,11 +36,10 @@ from shardkv.client import (
 )
 from shardkv.client._sync.snapshots import export_entries, take_snapshot
 from shardkv.client.core.limits import HIGHEST_LIMITS
-from shardkv.client.core.requests import check_key, check_value, key_range, with_ttl
+from shardkv.client.core.requests import check_key, check_value, with_ttl
 from shardkv.client.internal import StartedBatch, start_batch
 from shardkv.wire.kv.entries import WireEntry
-from shardkv.wire.kv.frames import PUT, Limits
-from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.frames import PUT
 from shardkv.wire.util.files import replacing
 from shardkv.wire.util.text import plural
 from shardkv.wire.util.text_files import UnreadableText
@@ -48,7 +48,7 @@ from shardkv_addons.load_dump.records import BadRecord, Record, Report, dumped_t
 from shardkv_addons.load_dump.row_keys import RowKeys
 from shardkv_addons.load_dump.spool import Extent, Spool
 from shardkv_ops.admin.data.key_sample import KeySample
-from shardkv_ops.admin.errors import INTERRUPTED, Failed, convert_errors, explain_error, kind_of
+from shardkv_ops.admin.errors import Failed
 
 BATCH_KEYS, BATCH_BYTES = 4096, 2 << 20  # A batch is sent once it has this many keys, or this many bytes.
 # The cluster must apply this many batches within one timeout. With one, it would be idle between batches.
@@ -141,22 +141,16 @@ class Importer:
 
     def copy_from_redis(self, url: str, under: bytes) -> tuple[int, int]:
         """Copy the string keys of a Redis database. Returns the count of keys, and the database's number."""
-        from shardkv_addons.load_dump.from_redis import RedisFailure, RedisSource  # redis-py is optional.
+        from shardkv_addons.load_dump.from_redis import RedisSource  # redis-py is optional.
 
-        def records(limits: Limits) -> Iterator[Record]:
-            with convert_errors(RedisFailure, Failed):
-                yield from redis.records(limits, under)
-
-        with convert_errors(RedisFailure, Failed):
-            redis = RedisSource(url, self.report)
+        redis = RedisSource(url, self.report)
         with closing(redis), self._open_clerk() as clerk:
             sample = KeySample()
-            with convert_errors(RedisFailure, Failed):
-                for key, size in redis.sample_sizes():
-                    sample.add(under + key, size)
+            for key, size in redis.sample_sizes():
+                sample.add(under + key, size)
             if sample.total_bytes >= LARGE_LOAD_BYTES:
                 self._make_room(sample)
-            batches = BatchLoader(redis.name, records(clerk.limits()), after=None)
+            batches = BatchLoader(redis.name, redis.records(clerk.limits(), under), after=None)
             batches.load(clerk, self._progress("loaded"))
             return batches.keys.count(), redis.database
 
@@ -286,13 +280,11 @@ class BatchLoader:
             with progress as count:
                 self._send_all(clerk, count)
         except Failed as error:
-            if error.kind == "Interrupted":
-                raise Failed(f"interrupted: {self._describe_progress()}", INTERRUPTED, "Interrupted") from None
-            raise Failed(f"{error}; {self._describe_progress()}", error.status, error.kind) from None
+            cause = "interrupted:" if error.kind == "Interrupted" else f"{error};"
+            raise Failed(f"{cause} {self._describe_progress()}", error.status, error.kind) from None
         except ShardKVError as error:
-            message, status = explain_error(error) or (str(error), 1)
             summary = self._describe_progress(is_denied=isinstance(error, PermissionDenied))
-            raise Failed(f"{message}; {summary}", status, kind_of(error)) from None
+            raise Failed.of(error, after=f"; {summary}") from None
 
     def _send_all(self, clerk: ShardClerk, count: Callable[[int, bytes], None]) -> None:
         try:
@@ -433,14 +425,11 @@ def open_output(file: Path | None) -> Iterator[BinaryIO]:
 
 
 def _wait_for_snapshot(clerk: ShardClerk, prefix: bytes, notify: Callable[[str], None]) -> Snapshot:
-    # An empty prefix stands for every key, and not only for those that the user may read: a dump must not be
-    # incomplete without an error.
-    ranges = KeyRanges.of([key_range(None, None, prefix)])
     try:
-        return take_snapshot(clerk, ranges, None)
+        return take_snapshot(clerk, prefix, None)
     except Busy as error:
         notify(f"waiting up to {SNAPSHOT_WAIT_SECONDS:g} s for a snapshot: {error}")
-    return take_snapshot(clerk, ranges, SNAPSHOT_WAIT_SECONDS)
+    return take_snapshot(clerk, prefix, SNAPSHOT_WAIT_SECONDS)
 
 
 @contextmanager
@@ -457,9 +446,8 @@ def entries_to_dump(
     try:
         snapshot = _wait_for_snapshot(clerk, prefix, notify)
     except (BadRequest, Busy, DeadlineExceeded, OutOfSpace) as error:
-        message, status = explain_error(error) or (str(error), 1)
         advice = "With --no-snapshot, the dump scans the live keys, and may show part of a transaction"
-        raise Failed(f"the dump got no snapshot: {message}. {advice}", status, kind_of(error)) from None
+        raise Failed.of(error, "the dump got no snapshot: ", f". {advice}") from None
     with snapshot:
         try:
             yield export_entries(snapshot)

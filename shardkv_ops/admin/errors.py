@@ -47,6 +47,12 @@ class Failed(Exception):
         super().__init__(message)
         self.status, self.kind = status, kind or DEFAULT_KINDS[status]
 
+    @staticmethod
+    def of(error: Exception, before: str = "", after: str = "") -> Failed:
+        """Report an expected error as a command would, with more text `before` and `after` its message."""
+        text, status = explain_error(error) or (str(error), getattr(error, "status", REJECTED))
+        return Failed(f"{before}{text}{after}", status, kind_of(error))
+
 
 @contextmanager
 def convert_errors(

@@ -13,7 +13,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Change, Config, Shard, ShardId
-from shardkv_ops.admin.errors import REJECTED, Failed, explain_error, kind_of
+from shardkv_ops.admin.errors import Failed
 from shardkv_ops.admin.session import Session
 from shardkv_ops.admin.shard_map.balancing import query_or_set_mode
 from shardkv_ops.admin.shard_map.layouts import Layout, Piece, Scattering
@@ -33,9 +33,9 @@ class PartlyArranged(Failed):
     """A step has failed after earlier ones had changed the map, last in configuration `num`."""
 
     def __init__(self, num: int, error: Exception) -> None:
-        text, status = explain_error(error) or (str(error), getattr(error, "status", REJECTED))
-        message = f"configuration {num} has only a part of the change, so repeat it to finish: {text}"
-        super().__init__(message, status, kind_of(error))
+        before = f"configuration {num} has only a part of the change, so repeat it to finish: "
+        failed = Failed.of(error, before)
+        super().__init__(str(failed), failed.status, failed.kind)
         self.num = num
 
 

@@ -324,11 +324,11 @@ def test_a_dump_waits_for_a_snapshot_and_fails_without_one(
 ):
     take, seen = load_dump.take_snapshot, []
 
-    def take_after_errors(clerk, ranges, timeout):
+    def take_after_errors(clerk, prefix, timeout):
         seen.append(timeout)
         if len(seen) <= len(errors):
             raise errors[len(seen) - 1]("not now")
-        return take(clerk, ranges, timeout)
+        return take(clerk, prefix, timeout)
 
     monkeypatch.setattr(load_dump, "take_snapshot", take_after_errors)
     result = run(shardkv_cluster, "dump", str(tmp_path / "all"))

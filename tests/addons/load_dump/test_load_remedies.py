@@ -6,7 +6,9 @@ import json
 import pytest
 
 from shardkv.wire.util.text_files import UnreadableText
+from shardkv_addons import resp
 from shardkv_addons.load_dump import json_records
+from shardkv_addons.load_dump.cli import PROXY_PREFIX
 from shardkv_addons.load_dump.files import read_records
 from shardkv_addons.load_dump.records import BadRecord, Columns, Report
 
@@ -139,3 +141,7 @@ def test_the_advised_dialect_keeps_the_rows_between_two_quotation_marks(dialect,
 def test_the_advised_row_key_yields_every_row(text):
     assert "--row-key" in load(text, Columns.chosen("id", "name"))[1] + load(text, Columns())[1]
     assert list(rows_of(text)) == list(BY_KEY)
+
+
+def test_the_advised_prefix_is_the_default_of_the_redis_proxy():
+    assert PROXY_PREFIX == resp.PREFIX
