@@ -24,6 +24,8 @@ from tests.helpers.runners import on_a_real_loop
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 
+for_days = in_virtual_time(limit=1_000_000.0)
+
 WEEK_SECONDS = 7 * 86_400
 
 
@@ -84,7 +86,7 @@ async def test_the_writes_that_a_recovery_has_lost_can_be_restored_days_later(wo
     assert "lost8" in await restored(world.store, tmp_path, moment)
 
 
-@in_virtual_time
+@for_days
 async def test_a_hold_lasts_a_week_despite_restarts_clock_jumps_and_a_second_copy(world):
     await world.run()
     recover(world)
@@ -102,7 +104,7 @@ async def test_a_hold_lasts_a_week_despite_restarts_clock_jumps_and_a_second_cop
     assert said == ["b1 is held for another 7 days, because group 1 was recovered after it was made"]
 
 
-@in_virtual_time
+@for_days
 async def test_each_recovery_has_its_own_backup_and_week_in_addition_to_keep(world):
     running = await world.start(keep=2)
     await running.run_once()
@@ -154,7 +156,7 @@ async def test_a_hold_begins_before_the_next_backup_and_again_if_its_record_is_c
         assert "b1" in await world.run(keep=1, after_ms=DAY)
 
 
-@in_virtual_time
+@for_days
 async def test_a_hold_outlasts_its_evidence_and_is_not_counted_down_by_another_cluster(world):
     await world.run()
     world.other_joins = [Claim(gid=2, joined=2, incarnation=2, lost=True)]
