@@ -36,7 +36,7 @@ def test_dropping_a_copy_leaves_the_original_open(run_scenario):
 
 @both_clerks
 @pytest.mark.parametrize("closes_copy", [False, True])
-def test_closing_either_closes_both(run_scenario, closes_copy):
+def test_closing_a_clerk_or_its_copy_closes_both(run_scenario, closes_copy):
     @run_scenario
     async def scenario(group, clerk):
         closed, other = (copy.copy(clerk), clerk) if closes_copy else (clerk, copy.copy(clerk))

@@ -118,7 +118,7 @@ async def nested_atomic(rng, clerk):
 @pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(5), fast=2))
 @run_with(same_results)
-async def test_random_transactions_and_batches(world, *, seed):
+async def test_random_transactions_and_batches_give_the_same_results_in_one_group_and_in_two(world, *, seed):
     rng, clerk, results = Random(seed), world.clerk(), []
     for _ in range(150):
         call = rng.choice([random_atomic, random_atomic, nested_atomic, random_transaction, random_batch])

@@ -82,7 +82,7 @@ async def overruns(
 @pytest.mark.costly
 @pytest.mark.parametrize("is_warm", [False, True], ids=["before the first call", "later"])
 @in_world(replicas=1, controllers=1)
-async def test_no_server_replies(world: World, *, is_warm: bool) -> None:
+async def test_every_call_fails_in_time_if_no_server_replies(world: World, *, is_warm: bool) -> None:
     def isolate(clerk: str) -> None:
         world.network.isolate(clerk, world.processes)
 

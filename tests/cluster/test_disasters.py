@@ -91,7 +91,7 @@ def give_to(data: str, user: int) -> None:
             os.chown(path, user, user)
 
 
-def test_all_controllers_are_lost(tmp_path: Path) -> None:
+def test_a_cluster_is_rebuilt_after_the_loss_of_all_controllers(tmp_path: Path) -> None:
     with (
         LiveCluster(groups=2, replicas=1, controllers=3, shards=6) as live,
         live.clerk() as clerk,

@@ -112,7 +112,7 @@ def outcomes(*replies: bytes) -> tuple[str, str]:
     return run(by_clerk(ScriptedGroup([*replies]))), run(by_dispatcher(ScriptedGroup([*replies])))
 
 
-def test_the_tables_are_complete() -> None:
+def test_the_expected_outcomes_cover_every_status_and_code() -> None:
     assert set(Status) <= set(STATUSES) and set(Code) == {Code.OK, *CODES}
 
 

@@ -38,7 +38,7 @@ def controller_at(world: World, server: ControllerServer) -> ControllerService:
 
 @pytest.mark.costly
 @in_world()
-async def test_rejections_of_a_group(world: World) -> None:
+async def test_each_rejection_of_a_group_gets_its_grpc_status(world: World) -> None:
     server = leader(world, 1)
     for rejection, of_put, of_txn in (
         (Busy("overloaded"), ("UNAVAILABLE", "busy"), ("RESOURCE_EXHAUSTED", "busy")),

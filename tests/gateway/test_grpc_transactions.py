@@ -61,7 +61,9 @@ async def test_a_rejection_by_a_group_has_a_machine_readable_reason(world: World
 @pytest.mark.parametrize("other", [HERE + b"x", THERE], ids=["one group", "two groups"])
 @pytest.mark.parametrize("has_identity", [False, True])
 @in_world()
-async def test_reads_ttls_and_results(world: World, *, other: bytes, has_identity: bool) -> None:
+async def test_a_grpc_transaction_returns_its_reads_and_results_and_sets_ttls(
+    world: World, *, other: bytes, has_identity: bool
+) -> None:
     clerk = world.clerk()
     await clerk.put(HERE, "41")
     await clerk.put(other, "ab")

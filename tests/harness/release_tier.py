@@ -12,7 +12,7 @@ PATTERNS = (
     r"compat/test_stored.py::\w+\[(b8cb57b1|70cce959|2b66a464|e72f703f|106e0a49)\]",
     r"compat/test_killed.py::test_the_move\w+\[0\.(3|9|11|14)\]",
     # Further variants of a procedure with real processes.
-    r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
+    r"majority/test_table.py::test_every_call_works_in_time\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
     r"ops/node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
     r"cluster/test_large_entries.py::",
     r"ops/node/test_broken_links.py",
@@ -23,7 +23,7 @@ PATTERNS = (
     r"addons/celery/test_against_redis.py::test_no_task_fares_worse_than_on_redis\[(deploy|worker_is_paused)",
     # Further seeds and loads.
     r"server/test_full_disk_walk.py::test_a_seed",
-    r"majority/test_table.py::test_each_cell_holds\[nodes-narrow\]",
+    r"majority/test_table.py::test_every_call_works_in_time\[nodes-narrow\]",
     r"majority/liveness/test_liveness.py::test_a_seed\[[3-7]\]",
     r"ops/observe/test_check.py::test_replicas_agree_while_shards_move\w+\[[1-3]\]",
     r"cluster/test_sharded_kv.py::test_concurrent_clients_through_every_change\[2\]",

@@ -76,7 +76,7 @@ def usual_seconds(kind: Kind) -> dict[Row, float]:
         if kind in ONLY_ON.get(condition, Kind)
     ],
 )
-def test_each_cell_holds(kind: Kind, condition: Condition) -> None:
+def test_every_call_works_in_time(kind: Kind, condition: Condition) -> None:
     judge = run_column(kind, condition)
     faults = judge.faults
     for row, seconds in judge.seconds.items():

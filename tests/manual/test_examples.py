@@ -202,7 +202,7 @@ def test_a_django_session_survives_a_restart(
 
 @pytest.mark.processes
 @pytest.mark.versions
-def test_the_fastapi_service(shardkv_clerk: ShardClerk) -> None:
+def test_the_fastapi_example_stores_and_lists_users(shardkv_clerk: ShardClerk) -> None:
     """Outside a `with` block, the test client runs each request on a new event loop."""
     client = pytest.importorskip("fastapi.testclient").TestClient(runpy.run_path(str(SERVICE))["app"])
 

@@ -70,7 +70,7 @@ async def test_entries_that_waited_for_the_window_are_sent_without_a_further_eve
 
 @pytest.mark.parametrize("reason", ["slow commits", "slow syncs", "watchers", "reads", "little space"])
 @in_virtual_time
-async def test_nothing_is_held_back(reason):
+async def test_a_spare_follower_gets_each_entry_at_once_if_it_needs_it_soon(reason):
     limits = [0.0 if reason == slow else FAST for slow in ("slow commits", "slow syncs")]
     reports = {"awaits_commits": reason == "watchers", "low_on_space": reason == "little space"}
     async with with_spare_follower(*limits, **reports) as script:

@@ -316,7 +316,9 @@ async def test_a_write_that_cannot_be_done_undoes_all(group: OneGroup, clerk: As
 
 
 @against_one_group
-async def test_mistakes_raise_at_once(group: OneGroup, clerk: AsyncShardClerk) -> None:
+async def test_a_misused_atomic_raises_or_warns_and_writes_nothing(
+    group: OneGroup, clerk: AsyncShardClerk
+) -> None:
     with pytest.raises(ValueError, match="expects and writes nothing"):
         await clerk.atomic().commit()
     once = clerk.atomic().put(A, "1")

@@ -158,7 +158,7 @@ def test_the_last_group_leaves_and_its_data_stays_known() -> None:
     config.check()
 
 
-def test_more_groups_than_shards() -> None:
+def test_some_groups_get_no_shard_if_there_are_too_few() -> None:
     config = config_with([1, 2, 3, 4, 5], shards=3)
     assert sorted(config.counts().values()) == [0, 0, 1, 1, 1]
 

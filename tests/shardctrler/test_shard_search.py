@@ -134,7 +134,7 @@ def test_a_previous_owner_is_asked_with_a_backoff_until_it_has_handed_the_keys_o
 
 @pytest.mark.parametrize("event", ["a further shard", "a pause"])
 @in_virtual_time
-async def test_a_search_starts_over(cluster, event):
+async def test_a_shard_search_starts_over_after_a_pause_or_a_new_map(cluster, event):
     cluster.move(1, 2)
     router = cluster.router()
     cluster.rows[1] = {} if event == "a pause" else None

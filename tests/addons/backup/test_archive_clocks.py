@@ -45,7 +45,7 @@ def archiver(world: World, store: InMemory, wrong_ms: int = 0) -> Archiver:
 @pytest.mark.costly
 @pytest.mark.parametrize("wrong", [0, 1, 2, 3])
 @in_world(groups=(1,), controllers=1)
-async def test_one_wrong_clock_does_not_change_the_reach_of_the_archive(world: World, *, wrong: int) -> None:
+async def test_one_wrong_clock_does_not_change_the_recovery_window(world: World, *, wrong: int) -> None:
     """`wrong` selects the wrong clock: 0 to 2 are the replicas', and 3 is that of the archiver's machine."""
     from tests.sim.loop import world_time
     from tests.sim.world import START_MS

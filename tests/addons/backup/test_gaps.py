@@ -89,7 +89,7 @@ async def test_the_window_ends_at_the_last_watermark_before_a_gap(tmp_path, writ
 
 
 @on_a_real_loop
-async def test_each_backup_reaches_its_own_gap_until_it_is_deleted():
+async def test_each_backup_can_be_restored_up_to_its_own_gap_until_it_is_deleted():
     site, ends = Site(), []
     for _ in range(3):
         ends.append((await site.back_up(), await site.archive_quiet_hour()))

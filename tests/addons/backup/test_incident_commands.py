@@ -370,7 +370,7 @@ def test_before_loss_names_the_command_for_an_earlier_loss(simulate):
 @pytest.mark.parametrize(
     ("lagging", "is_backed_up"), [((1, 2), False), ((1,), False), ((), False), ((1,), True)]
 )
-def test_before_loss_covers_recoveries(simulate, lagging, is_backed_up):
+def test_before_loss_also_restores_the_writes_that_a_recovery_has_lost(simulate, lagging, is_backed_up):
     async def scenario(operator):
         await operator.recover(lagging, is_backed_up)
         for step in (asyncio.sleep(0), operator.archive(), operator.back_up()):

@@ -15,7 +15,7 @@ from tests.helpers.runners import on_a_real_loop
 
 
 @on_a_real_loop
-async def test_the_slowest_group_limits_the_reach(tmp_path: Path) -> None:
+async def test_the_slowest_group_limits_the_recovery_window(tmp_path: Path) -> None:
     store, one, two = InMemory(), Log(1), Log(2)
     manifest = await made(store, one, two)
     end = puts(one, "a", 3)
@@ -29,7 +29,7 @@ async def test_the_slowest_group_limits_the_reach(tmp_path: Path) -> None:
 
 
 @on_a_real_loop
-async def test_a_group_that_left_before_the_backup_does_not_limit_the_reach() -> None:
+async def test_a_group_that_left_before_the_backup_does_not_limit_the_recovery_window() -> None:
     """Archivers of 0.3 did not flag the watermark of such a group."""
     store, log, departed = InMemory(), single_group_log(), Log(2)
     await departed.archive(store)
@@ -58,7 +58,7 @@ def test_the_keys_of_a_migrating_shard_are_counted_once() -> None:
 
 
 @on_a_real_loop
-async def test_the_reach_ends_before_a_gap(tmp_path: Path) -> None:
+async def test_the_recovery_window_ends_before_a_gap_in_the_archive(tmp_path: Path) -> None:
     store, log = InMemory(), single_group_log()
     manifest = await made(store, log)
     puts(log, "a", 20)
@@ -70,7 +70,7 @@ async def test_the_reach_ends_before_a_gap(tmp_path: Path) -> None:
 
 
 @on_a_real_loop
-async def test_a_backup_with_lost_writes_reaches_only_to_the_failure() -> None:
+async def test_the_recovery_window_of_a_backup_with_lost_writes_ends_at_the_failure() -> None:
     store, cluster = InMemory(), Cluster(single_group_log())
     kept = await made(store, cluster.log)
     puts(cluster.log, "a", 9)
@@ -97,7 +97,7 @@ async def test_a_corrupt_watermark_is_reported_once() -> None:
 
 
 @on_a_real_loop
-async def test_a_group_that_the_map_has_forgotten_stops_neither_the_archiver_nor_the_reach() -> None:
+async def test_a_group_that_the_map_has_forgotten_stops_neither_the_archiver_nor_the_recovery_window() -> None:
     store, cluster, forgotten = InMemory(), Cluster(Log(1)), Log(2)
     manifest = await made(store, cluster.log, forgotten)
     await forgotten.archive(store)

@@ -287,7 +287,7 @@ def test_locking_stops_at_a_shard_with_data_and_leaves_no_lock(dead_gid):
     assert cluster.requests["BEGIN"] < 2 * OPTIONS.max_steps_in_flight
 
 
-def test_a_dead_group_is_named():
+def test_a_restore_fails_and_names_the_group_that_does_not_reply():
     cluster = Cluster(3, 3)
     cluster.dead_gid = 3
     with pytest.raises(BackupError, match="group 3 has not replied"):

@@ -60,7 +60,7 @@ def test_the_size_does_not_depend_on_the_first_values_of_a_slice(is_random_first
     assert 280_000 < sum(each.min_bytes for each in slices) < 500_000
 
 
-def test_ttls_take_space_too():
+def test_the_size_of_a_restored_slice_includes_its_ttls():
     (without,), (with_ttls,) = (slices_of(random_pairs(100, 16), ttls) for ttls in ((), random_pairs(100, 16)))
     assert with_ttls.min_bytes == pytest.approx(2 * without.min_bytes, rel=0.02)
 

@@ -38,7 +38,7 @@ def test_a_later_state_replaces_any_other_than_success(app):
         assert app.AsyncResult("id").state == expected
 
 
-def test_a_large_state_replaces_another(app):
+def test_a_large_task_result_replaces_an_earlier_large_one(app):
     for state in ("PROGRESS", "SUCCESS"):
         app.backend.store_result("id", state[0] * 1_000_000, state)
     assert app.AsyncResult("id").get(0)[0] == "S"

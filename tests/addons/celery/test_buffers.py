@@ -164,5 +164,5 @@ def test_kombu_sees_the_prefetch_limit(connection):
 
 
 @pytest.mark.costly
-def test_a_wait_needs_no_interval(app):
+def test_waiting_for_many_results_accepts_none_as_the_interval(app):
     assert list(app.backend.get_many(["absent"], interval=None, max_iterations=2)) == []

@@ -564,7 +564,7 @@ def test_an_extra_attempt_runs_alone_and_is_acknowledged_before_the_next_start(a
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("name", "max_attempts"), [(EARLY, 2), (LATE, 1), (LATE, 2), (LATE, 3)])
-def test_other_redeliveries_share_the_worker(app, new_worker, clerk, name, max_attempts):
+def test_redelivered_tasks_that_need_no_isolation_run_side_by_side(app, new_worker, clerk, name, max_attempts):
     for task_id in "ab":
         send(app, name, task_id)
         set_deliveries_of_last_job(clerk, 1)

@@ -133,7 +133,7 @@ def test_slots_gather_while_the_consumer_has_a_backlog(monkeypatch, end):
     assert acquired == [slots]
 
 
-def test_stopping_ends_the_gathering(monkeypatch):
+def test_stopping_a_queue_ends_its_wait_for_more_prefetch_slots(monkeypatch):
     monkeypatch.setattr("shardkv_addons.celery.prefetch.TUNING", replace(TUNING, gather_seconds=10 * WAIT))
     prefetch, stopped, acquired = Prefetch(), threading.Event(), []
     prefetch.set_limit(1)
@@ -189,7 +189,7 @@ def test_a_forked_child_leaves_its_parents_tasks_and_event_loop_alone(app, conne
     assert stats(app).running == 1 and not loop.remove.called
 
 
-def test_getting_counting_and_purging(app, connection):
+def test_kombu_can_get_count_and_purge_the_messages_of_a_queue(app, connection):
     first, second, *_ = send(app, 4)
     send(app, countdown=100)
     queue = Queue("celery")(connection.default_channel)

@@ -106,7 +106,7 @@ def test_a_bad_setting_is_an_error_that_names_the_cause(app, settings, message):
         ("event_exchange", ["events"], ["", 1]),
     ],
 )
-def test_the_ranges_of_the_options(name, valid, invalid):
+def test_each_transport_option_accepts_only_values_in_its_range(name, valid, invalid):
     for value in valid:
         assert getattr(broker_options({name: value}), name) == value
     for value in invalid:

@@ -28,7 +28,7 @@ def site(tmp_path_factory):
             yield site
 
 
-def test_results_errors_and_retries(site):
+def test_a_caller_gets_the_result_or_error_of_a_task_also_after_retries(site):
     assert site.task("add", 1, 2).delay().get(WAIT) == 3
     with pytest.raises(TypeError):
         site.task("add", 1, "a").delay().get(WAIT)
@@ -36,7 +36,7 @@ def test_results_errors_and_retries(site):
 
 
 @pytest.mark.versions
-def test_chains_groups_and_chords(site):
+def test_chains_groups_and_chords_return_their_results(site):
     def add(*numbers):
         return site.task("add", *numbers)
 
@@ -73,7 +73,7 @@ def test_a_task_and_a_countdown_that_outlast_the_ttl_run_once(site):
     assert site.runs("late")[0] >= sent + countdown
 
 
-def test_time_limits(site):
+def test_soft_and_hard_time_limits_interrupt_a_task(site):
     soft = site.task("catches_soft_limit", "soft", soft_time_limit=0.2).delay()
     hard = site.task("gated", "hard", time_limit=0.2).delay()
     assert soft.get(WAIT) == "interrupted"
@@ -101,7 +101,7 @@ def test_a_buried_task_fails_with_its_chain_its_chord_and_its_errback(site):
 
 
 @pytest.mark.versions
-def test_remote_control(site):
+def test_remote_control_can_ping_inspect_revoke_and_purge(site):
     assert site.app.control.ping(["main@test"], timeout=WAIT) == [{"main@test": {"ok": "pong"}}]
     running = site.task("gated", "terminated").delay()
     until(lambda: site.runs("terminated"))
@@ -116,7 +116,7 @@ def test_remote_control(site):
 
 
 @pytest.mark.versions
-def test_events(site):
+def test_a_worker_publishes_the_events_of_a_task_in_order(site):
     seen = []
     with site.app.connection() as connection:
         receiver = site.app.events.Receiver(connection, handlers={"*": seen.append})

@@ -61,7 +61,7 @@ def test_keys_are_decoded_once_and_never_normalized(cluster, http):
             assert "Evil" not in http("GET", f"/v1/kv/{path}").headers
 
 
-def test_conditions_compare_versions(http):
+def test_if_match_and_if_none_match_compare_the_version_of_a_key(http):
     first = http("PUT", "/v1/kv/cond", "1", If_None_Match="*").headers["ETag"]
     assert http("GET", "/v1/kv/cond").headers["ETag"] == first
     assert http("PUT", "/v1/kv/cond", "x", If_None_Match="*").failure == (412, "refused")

@@ -258,7 +258,7 @@ def test_a_backslash_that_no_database_writes_needs_no_dialect():
 
 
 @pytest.mark.parametrize("separator", ",\t")
-def test_a_dump_is_never_ambiguous(separator):
+def test_a_csv_dump_with_quotes_and_escapes_loads_unchanged(separator):
     pairs = [("\ufeffa".encode(), rb"\n", None), (b'a, "', b' "', None), (b'"a"', b"# a", None)]
     dump = (csv_header(separator) + "".join(as_csv(*pair, separator) for pair in pairs)).encode()
     assert read(dump) == read(dump, columns=Columns.chosen("key", "value")) == pairs
@@ -292,7 +292,7 @@ def test_text_with_backslash_escapes_loads_exactly(values):
     assert read(text.encode(), dialect="backslash") == [(b"k", value.encode(), None) for value in values]
 
 
-def test_only_protected_cells_are_marked() -> None:
+def test_only_cells_that_are_escaped_against_formulas_are_marked() -> None:
     assert as_csv(b"a", b"=1+1", 5, apostrophe=True) == "a,'=1+1,5,escaped\n"
     assert as_csv(b"-7", b"-1.5e3", None) == "-7,-1.5e3,,\n"
     older_dump = b"key,value,ttl,encoding\n'a,=1+1,,\n+A==,+w==,,base64\n"

@@ -156,7 +156,7 @@ def load_batches(batches, after=0, end=None):
     return loader.keys.count()
 
 
-def test_two_batches_are_in_flight():
+def test_a_load_keeps_two_batches_in_flight():
     started_at_each_wait = []
 
     def block(seconds):

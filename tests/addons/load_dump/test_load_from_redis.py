@@ -176,7 +176,7 @@ def test_an_intermediate_ca_can_be_the_trust_anchor(tmp_path: Path) -> None:
             copy(f"{url}/sibling.pem")
 
 
-def test_a_cluster_with_tls(tmp_path: Path) -> None:
+def test_keys_are_loaded_from_a_redis_cluster_with_tls(tmp_path: Path) -> None:
     authority, secure = Authority(tmp_path), free_port()
     authority.for_process(NodeName("redis"), ["127.0.0.1"], tmp_path / "node")
     ca, cert, key = authority.certificate, tmp_path / "node.pem", tmp_path / "node.key"

@@ -67,7 +67,7 @@ def test_random_rows_are_those_that_pythons_csv_wrote_unless_the_separator_is_am
         ("a\tx\\ty\n", NO_HEADER | {"dialect": "backslash"}, [("a", "x\ty")]),
     ],
 )
-def test_every_pair_is_read(text, options, pairs):
+def test_each_form_of_a_file_of_pairs_yields_all_pairs(text, options, pairs):
     assert read(text, **options) == pairs
 
 

@@ -75,7 +75,7 @@ def test_encodings_line_endings_and_gzip_make_no_difference() -> None:
         ('{"ID": 1, "a": [{"z": null, "b": true}], "A": 2}', {"ID": 1, "a": [{"z": None, "b": True}], "A": 2}),
     ],
 )
-def test_every_cell_is_kept(text: str, row: dict[str, object]) -> None:
+def test_a_row_that_is_loaded_as_json_keeps_every_cell(text: str, row: dict[str, object]) -> None:
     assert read(text) == encoded({b"1": row})
 
 
@@ -106,7 +106,7 @@ def test_a_ttl_is_stored_with_a_warning(text: str) -> None:
     assert "no key expires" in report.notes[0]
 
 
-def test_the_dialect_applies() -> None:
+def test_whole_rows_are_read_in_the_chosen_dialect() -> None:
     text, report = 'id\ta\tb\n1\t"x\\ty"\t\\N\n', Report()
     assert read(text, dialect="backslash") == encoded({b"1": {"id": "1", "a": '"x\ty"', "b": ""}})
     assert read(text, dialect="plain") == encoded({b"1": {"id": "1", "a": '"x\\ty"', "b": "\\N"}})

@@ -118,7 +118,7 @@ def test_no_command_runs_with_the_previous_login_after_a_malformed_one(login, mo
 
 
 @pytest.mark.processes
-def test_scan_cursors_survive_a_double(proxy):
+def test_a_scan_cursor_still_works_after_a_conversion_to_float(proxy):
     proxy("MSET", *(word for number in range(3500) for word in (number, 1)))
     cursor, found = 0, []
     while cursor or not found:
@@ -129,7 +129,7 @@ def test_scan_cursors_survive_a_double(proxy):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_info_and_time(proxy, two_groups, protocol):
+def test_info_reports_the_statistics_and_time_the_clock(proxy, two_groups, protocol):
     with redis.Redis(port=two_groups, protocol=protocol) as client:
         before = client.info()
         client.set("a", 1, ex=100)

@@ -95,7 +95,7 @@ def test_redlock_py_locks_and_unlocks(url):
     assert locks.lock("resource", 30_000)
 
 
-def test_djangos_cache(django):
+def test_djangos_cache_works_through_the_proxy(django):
     from django.core.cache import cache
 
     assert cache.add("a", [1, 2], 60)
@@ -114,7 +114,7 @@ def test_djangos_cache(django):
     assert cache.get("a") is None
 
 
-def test_djangos_sessions_and_rate_limits(django):
+def test_djangos_sessions_and_rate_limits_work_through_the_proxy(django):
     from django.contrib.sessions.backends.cache import SessionStore
     from django.test import RequestFactory
 
@@ -133,7 +133,7 @@ def test_djangos_sessions_and_rate_limits(django):
     assert limited == [False] * 3 + [True] * 2
 
 
-def test_django_redis(django):
+def test_django_redis_works_through_the_proxy(django):
     pytest.importorskip("django_redis")
     from django.core.cache import caches
 
@@ -151,7 +151,7 @@ def test_django_redis(django):
     cache.clear()
 
 
-def test_cachelib(port):
+def test_cachelib_works_through_the_proxy(port):
     cachelib = pytest.importorskip("cachelib")
     cache = cachelib.RedisCache(port=port, default_timeout=60)
     assert cache.add("a", {"b": 1})
@@ -164,7 +164,7 @@ def test_cachelib(port):
     assert not cache.has("a")
 
 
-def test_flask_caching_and_flask_session(port, url):
+def test_flask_caching_and_flask_session_work_through_the_proxy(port, url):
     flask, caching = pytest.importorskip("flask"), pytest.importorskip("flask_caching")
     sessions = pytest.importorskip("flask_session")
     import redis
@@ -199,7 +199,7 @@ def test_flask_caching_and_flask_session(port, url):
     assert runs == [4, 4]
 
 
-def test_starsessions(url):
+def test_starsessions_works_through_the_proxy(url):
     stores = pytest.importorskip("starsessions.stores.redis")
 
     async def use():
@@ -212,7 +212,7 @@ def test_starsessions(url):
     asyncio.run(use())
 
 
-def test_aiocache(port):
+def test_aiocache_works_through_the_proxy(port):
     aiocache, lock = pytest.importorskip("aiocache"), pytest.importorskip("aiocache.lock")
 
     async def use():
@@ -275,7 +275,7 @@ def test_dogpile_runs_a_function_once_for_all_who_wait(port):
         assert not any(each.get_multi(many))
 
 
-def test_cashews(url):
+def test_cashews_works_through_the_proxy(url):
     cashews = pytest.importorskip("cashews")
 
     async def use():
@@ -314,7 +314,7 @@ def test_limits_counts_by_fixed_and_by_sliding_windows(url):
     assert limiter.test(rate, strategy.__name__)
 
 
-def test_fastapi_cache(url):
+def test_fastapi_cache_works_through_the_proxy(url):
     pytest.importorskip("fastapi_cache")
     from fastapi_cache import FastAPICache
     from fastapi_cache.backends.redis import RedisBackend

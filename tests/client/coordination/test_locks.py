@@ -169,7 +169,9 @@ async def test_a_failed_request_for_a_free_lock_is_retried_soon(
 
 
 @against_one_group
-async def test_acquire_and_release(group: OneGroup, clerk: AsyncShardClerk) -> None:
+async def test_a_lock_is_held_from_acquire_until_release_or_loss(
+    group: OneGroup, clerk: AsyncShardClerk
+) -> None:
     lock = clerk.lock("a", ttl=timedelta(seconds=3))
     assert not lock.held and await lock.acquire() and lock.held
     assert await clerk.holder("a") == Holder(lock.fence, "")

@@ -397,7 +397,7 @@ async def test_a_waiting_worker_gets_new_released_and_delayed_jobs_at_once(world
 
 
 @in_small_world
-async def test_wait_claims_nothing(world: World) -> None:
+async def test_waiting_for_a_job_does_not_take_it(world: World) -> None:
     queue = world.clerk().queue("q", ttl=600)
     assert await queue.wait(0) and await queue.take(wait=0) == []
     assert not await queue.wait(1)
@@ -1098,7 +1098,7 @@ async def test_a_worker_postpones_a_bounded_number_of_jobs(world: World) -> None
 
 
 @in_small_world
-async def test_stats_and_purge(world: World) -> None:
+async def test_stats_counts_the_jobs_and_purge_spares_running_and_buried_ones(world: World) -> None:
     clerk = world.clerk()
     queue = clerk.queue("q", max_attempts=1)
     await put_numbers(queue, 2)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.costly
 
 
 @pytest.mark.parametrize("cell", cells.BY_HAND + cells.ON_NODES, ids=lambda cell: cell.__name__)
-def test_a_chosen_cell(cell):
+def test_a_cluster_stays_live_under_each_chosen_combination_of_faults(cell):
     assert soak.run_seed(0, cell, has_nodes=cell in cells.ON_NODES)["probes"] > 0
 
 

@@ -35,7 +35,7 @@ def test_a_leadership_transfer_fails_and_names_the_leader(reply):
 
 
 @pytest.mark.parametrize("reply", REASONS)
-def test_a_membership_change_stays_unconfirmed(reply):
+def test_a_malformed_reply_leaves_a_membership_change_unconfirmed(reply):
     is_done, reason = run(membership._request_change(session_that_receives(reply), LEADER, {}, 1.0))
     assert (is_done, reason) == (False, REASONS[reply])
 

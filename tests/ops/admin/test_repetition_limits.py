@@ -43,7 +43,7 @@ def block(world, source, target):
 
 
 @small_world
-async def test_a_mistake_is_no_repetition(world):
+async def test_a_request_for_an_unknown_group_or_shard_fails_instead_of_counting_as_done(world):
     await admin(world, "split 1 5 --wait")
     num = (await admin(world, "leave 3 --wait"))["num"]
     mistakes = {

@@ -36,7 +36,7 @@ def cluster():
         yield cluster
 
 
-def test_every_change_keeps_the_keys(cluster):
+def test_keys_survive_each_change_of_the_map_through_shard_admin(cluster):
     with cluster.admin() as admin, cluster.clerk() as clerk:
         clerk.put("orders/1", "kept")
         before = admin.query()

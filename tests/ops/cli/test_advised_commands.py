@@ -107,5 +107,5 @@ def test_every_advised_command_exists_with_its_options(find, min_count) -> None:
         ("`shardkv lock name --ttl=3 -- ls -l`", ""),
     ],
 )
-def test_wrong_advice_is_found(text, fault) -> None:
+def test_an_invalid_command_in_a_message_is_detected(text, fault) -> None:
     assert list(map(fault_of, quoted_in(text))) == [fault]

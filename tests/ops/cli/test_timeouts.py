@@ -126,7 +126,9 @@ def test_the_controller_accepts_connections_and_never_replies(name: str) -> None
 @pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("name", TIMED)
-def test_the_name_server_never_replies(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_ends_in_time_if_the_name_server_never_replies(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     is_over = threading.Event()
 
     def look_up(*arguments: object, **options: object) -> list[object]:
@@ -160,7 +162,9 @@ def frozen_group() -> Iterator[LiveCluster]:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("name", TIMED)
-def test_the_group_never_replies(name: str, frozen_group: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_ends_in_time_if_its_group_never_replies(
+    name: str, frozen_group: LiveCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SHARDKV_SECRET_FILE", str(frozen_group.secret_file))
     # The worker of `bench` runs in this process, because a busy machine takes seconds to start an interpreter.
     monkeypatch.setattr(

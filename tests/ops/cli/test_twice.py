@@ -216,7 +216,7 @@ def test_the_manual_names_each_option():
         pytest.param(SimulatedNodes, Kind.MAP_LOST, MAP_LOST, id="map lost"),
     ],
 )
-def test_commands_run_twice(simulated, kind, rows, tmp_path, monkeypatch):
+def test_each_command_that_changes_something_can_be_run_twice(simulated, kind, rows, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with simulated(kind, Condition.HEALTHY) as cluster:
         run_twice(cluster, rows)

@@ -49,7 +49,7 @@ async def codes(address, login):
 
 
 @pytest.mark.timeout(240)
-def test_nodes_with_a_secret(tmp_path_factory):
+def test_real_nodes_form_and_operate_a_cluster_with_a_secret(tmp_path_factory):
     first = free_port_base(4 * PORTS)
     *addresses, spare = [f"127.0.0.1:{first + n * PORTS}" for n in range(4)]
     secret = fresh_secret()

@@ -205,6 +205,6 @@ def test_thinning_recognizes_the_lines_of_a_real_log(tmp_path):
     assert len({each["time"][:10] for each in events if each["kind"] == "denied"}) == len(events) - 3
 
 
-def test_the_manual_states_the_bound():
+def test_the_manual_states_the_size_limit_of_retired_logs():
     manual = (ROOT / "docs/security.md").read_text()
     assert f"up to {retired_logs.MAX_RETIRED_BYTES >> 20} MiB" in manual

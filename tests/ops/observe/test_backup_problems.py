@@ -100,7 +100,7 @@ def test_neither_a_repeated_nor_an_older_backup_changes_the_age(one):
     assert backup_age_seconds(statuses(one)) == 500
 
 
-def test_single_runs_expect_nothing(one):
+def test_backups_without_a_schedule_are_never_reported_as_overdue(one):
     assert one.times.status() == {}
     one.report(archive=START, archive_age=0, backup=START, backup_age=0)
     assert kinds(one, after=YEAR) == []

@@ -84,7 +84,7 @@ def test_a_workload_draws_its_shares_from_its_keys(name: str) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("shape", SHAPES)
-def test_keys_of_every_shape_differ(shape: str) -> None:
+def test_the_generated_keys_of_each_shape_are_distinct(shape: str) -> None:
     keys = [SHAPES[shape](number) for number in range(20_000)]
     assert len(set(keys)) == 20_000 and max(map(len, keys)) <= 64
     assert (keys == sorted(keys)) == (shape in ("time", "big-endian"))

@@ -11,7 +11,7 @@ from shardkv.shardctrler.shard_map import Change, Config, Group, Merge, Move, Sp
 from shardkv.state.ownership import ShardDescriptor, State
 
 
-def test_a_configuration_is_one_line() -> None:
+def test_each_change_of_the_map_is_logged_as_one_line() -> None:
     config = Config()
     initial = planner.initialize(config, 40)
     assert initial is not None

@@ -94,6 +94,6 @@ def test_a_conflicting_entry_is_replaced():
     assert FullFollower().receive(no_op(2), previous=(1, 1)) == (2, 2)
 
 
-def test_snapshots_are_still_dropped():
+def test_a_full_follower_drops_snapshot_chunks():
     chunk = InstallSnapshot(last_index=9, last_term=1, total=1, offset=0, data=b"x", crc=0)
     assert FullFollower().filter(2, chunk) == []

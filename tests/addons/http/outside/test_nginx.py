@@ -152,7 +152,7 @@ def test_only_a_watch_with_heartbeats_outlasts_the_read_timeout(http, tmp_path):
         assert next_event(with_heartbeats)["value"] == "late"
 
 
-def test_keys_pass_unchanged(cluster, http, tmp_path):
+def test_keys_with_slashes_and_escapes_pass_through_nginx_unchanged(cluster, http, tmp_path):
     keys = {"a//b": "a//b", "a/b/": "a/b/", "a/../b": "a/../b", "a/./b": "a/./b", "a+b": "a+b"}
     keys |= {"a%2Fc": "a/c", "a%252Fc": "a%2Fc", "a%2F..%2Fc": "a/../c", "a%3Fb%23c%20d": "a?b#c d"}
     with (

@@ -98,7 +98,7 @@ def test_a_value_is_sent_in_one_operation_exactly_if_no_part_can_hold_it(excess_
 
 
 @pytest.mark.parametrize("excess", [0, 1])
-def test_one_operation_has_limits(excess):
+def test_a_transaction_fits_one_operation_only_up_to_its_size_and_key_limits(excess):
     def with_size(size):
         return Body(writes=((PUT, b"k", bytes(size - body_of([b"k"]).size)),))
 

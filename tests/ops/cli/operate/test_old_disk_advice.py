@@ -166,7 +166,7 @@ def test_only_the_name_of_a_stateful_sets_pod_counts_as_one(address, pod):
     assert pod_of(address) == pod_of(address, NodeReport(pod="without a namespace")) == pod
 
 
-def test_a_reported_pod_is_quoted():
+def test_a_pods_name_is_quoted_for_the_shell_in_advice():
     pod = pod_of("10.0.0.1:7400", NodeReport(pod="a b", namespace="$x"))
     assert pod.exec("true") == "kubectl exec -n '$x' 'a b' -- true"
 

@@ -40,7 +40,9 @@ def server_that_replies(request: bytes, *replies: bytes) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(("status", "exit_status"), [("SERVING", 0), ("NO_REPLICAS", 0), ("NOT_SERVING", 1)])
-def test_every_status_is_understood(status: str, exit_status: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_probe_prints_each_status_and_exits_accordingly(
+    status: str, exit_status: int, capsys: pytest.CaptureFixture[str]
+) -> None:
     with server_that_replies(ready_probe.LIVENESS_REQUEST, *[status.encode()] * 2) as address:
         assert probe.run([address, "--alive", "--timeout", "30"]) == 0
         assert capsys.readouterr().out == f"{status}\n"

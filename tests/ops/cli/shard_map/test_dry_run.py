@@ -315,7 +315,7 @@ async def test_the_dry_run_of_a_split_says_that_it_must_wait_for_a_move(world):
 
 
 @with_nodes(slots=(2, 2, 2, 2))
-async def test_a_decommission_is_predicted(world):
+async def test_the_dry_run_of_a_decommission_predicts_its_result(world):
     async def states():
         listed = json.loads((await Console(world).type("admin", "node", "list", "-o", "json")).stdout)
         return [node["state"] for node in listed["nodes"]]
