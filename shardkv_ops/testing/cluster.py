@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 # pytest loads this module in every run, even where only the client is installed. So it imports the rest of
 # shardkv only when a cluster is used.
+# Annotations with the names below are quoted, or `inspect.signature`, which pytest and mocks call, would fail.
+# ruff: noqa: UP037
 if TYPE_CHECKING:
     from shardkv.client import AsyncShardClerk, Operator, ShardClerk
     from shardkv.shardctrler.shard_map import Config
@@ -53,7 +55,7 @@ class ThrowawayCluster:
 
     _started_in: Path | None = None  # The directory in which this object has created a cluster.
     _killed: tuple[str, ...] = ()  # The addresses of the leaders that `kill_leader` has left down.
-    _seen_map: Config | None = None  # The shard map as of the last `_use_clerk`.
+    _seen_map: "Config | None" = None  # The shard map as of the last `_use_clerk`.
     _temporary: Path | None = None  # The directory that this object has made. A user may choose another.
     _watchdog: Watchdog | None = None
     _is_entered = False  # Whether a `with` block owns the cluster.
@@ -134,7 +136,7 @@ class ThrowawayCluster:
         known_test_addresses.update(self.controllers)
         return output
 
-    def cluster(self) -> Cluster:
+    def cluster(self) -> "Cluster":
         """Return a `Cluster` with the current processes. It can kill, stop and start each of them."""
         return self._load(self.directory)
 
@@ -155,7 +157,7 @@ class ThrowawayCluster:
         return found | ({"SHARDKV_SECRET_FILE": str(self.secret_file)} if self.secret_file.exists() else {})
 
     @property
-    def operator(self) -> Operator:
+    def operator(self) -> "Operator":
         """A login with admin permissions."""
         from shardkv.client import Operator
         from shardkv_ops.process.secret_file import read_secrets
@@ -192,25 +194,25 @@ class ThrowawayCluster:
             raise ClusterFailed(f"shardkv {' '.join(arguments)}: exit {done.returncode}: {output}")
         return done.stdout
 
-    def clerk(self, timeout: float = 30.0) -> ShardClerk:
+    def clerk(self, timeout: float = 30.0) -> "ShardClerk":
         """A new blocking clerk. The caller must close it."""
         from shardkv.client import ShardClerk
 
         return ShardClerk(self.controllers, timeout=timeout)
 
-    def async_clerk(self, timeout: float = 30.0) -> AsyncShardClerk:
+    def async_clerk(self, timeout: float = 30.0) -> "AsyncShardClerk":
         """A new clerk for asyncio. The caller must close it."""
         from shardkv.client import AsyncShardClerk
 
         return AsyncShardClerk(self.controllers, timeout=timeout)
 
-    def admin(self, timeout: float = 30.0) -> ShardAdmin:
+    def admin(self, timeout: float = 30.0) -> "ShardAdmin":
         """A new blocking admin, which logs in as the operator."""
         from shardkv_ops.admin.api.blocking_admin import ShardAdmin
 
         return ShardAdmin(self.controllers, timeout, **self._credentials_of_operator())
 
-    def async_admin(self, timeout: float = 30.0) -> AsyncShardAdmin:
+    def async_admin(self, timeout: float = 30.0) -> "AsyncShardAdmin":
         """Like `admin`, for asyncio."""
         from shardkv_ops.admin.api.async_admin import AsyncShardAdmin
 
@@ -228,7 +230,7 @@ class ThrowawayCluster:
         """Delete every key."""
         self._use_clerk(lambda clerk: clerk.delete_range(None, None))
 
-    def _use_clerk(self, call: Callable[[ShardClerk], object]) -> None:
+    def _use_clerk(self, call: "Callable[[ShardClerk], object]") -> None:
         """Make a call with a new clerk, and keep the shard map that it has loaded anyway."""
         from shardkv.client import PermissionDenied, ShardClerk
         from shardkv.client._sync.driver import core_of
@@ -243,7 +245,7 @@ class ThrowawayCluster:
 
     # ---- Failures
 
-    def leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> Process:
+    def leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> "Process":
         """Wait until a group has a leader, and return its process.
 
         The group is `gid`, or the one that has `key`, or else group 1. Group 0 is the controllers.
@@ -271,7 +273,7 @@ class ThrowawayCluster:
             f"group {gid} has elected no leader in {ELECTION_SECONDS:g} s: if replicas are down, call up()"
         )
 
-    async def _find_leader(self, gid: int) -> Process | None:
+    async def _find_leader(self, gid: int) -> "Process | None":
         """Request the status of each replica, which also works while the controllers are down."""
         import asyncio
 
@@ -289,7 +291,7 @@ class ThrowawayCluster:
         leader = leader_among(statuses)
         return None if leader is None else replicas[statuses.index(leader)]
 
-    def kill_leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> Process:
+    def kill_leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> "Process":
         """Kill the process that `leader` returns with SIGKILL, and return it. `up` starts it again."""
         leader = self.leader(gid, key=key)
         self.cluster().kill(leader)
@@ -302,7 +304,7 @@ class ThrowawayCluster:
         self._restart_killed(self._killed[-1:])
 
     @contextmanager
-    def pause_leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> Iterator[Process]:
+    def pause_leader(self, gid: int | None = None, *, key: str | bytes | None = None) -> "Iterator[Process]":
         """Suspend a group's leader during a `with` block. Its connections stay open, but it does not reply."""
         leader = self.leader(gid, key=key)
         os.kill(leader.pid, signal.SIGSTOP)

@@ -19,6 +19,8 @@ from shardkv_ops.testing.cluster import (
 
 # pytest loads this module in every run, even where only the client is installed. So it imports the rest of
 # shardkv only when a cluster is used.
+# Annotations with the names below are quoted, or `inspect.signature`, which pytest and mocks call, would fail.
+# ruff: noqa: UP037
 if TYPE_CHECKING:
     from shardkv.client import AsyncShardClerk, ShardClerk
     from shardkv_ops.testing.initial_map import InitialMap
@@ -283,14 +285,14 @@ def shardkv_cluster() -> Iterator[ThrowawayCluster]:
 
 
 @pytest.fixture
-def shardkv_clerk(shardkv_cluster: ThrowawayCluster) -> Iterator[ShardClerk]:
+def shardkv_clerk(shardkv_cluster: ThrowawayCluster) -> "Iterator[ShardClerk]":
     """A blocking clerk on `shardkv_cluster`, which has no keys when the test begins, and after it."""
     with _isolation.around_clerk(shardkv_cluster), shardkv_cluster.clerk() as clerk:
         yield clerk
 
 
 @pytest.fixture
-def shardkv_async_clerk(shardkv_cluster: ThrowawayCluster) -> Iterator[AsyncShardClerk]:
+def shardkv_async_clerk(shardkv_cluster: ThrowawayCluster) -> "Iterator[AsyncShardClerk]":
     """An async clerk on `shardkv_cluster`, which has no keys when the test begins, and after it.
 
     It binds to the test's event loop on first use, so it works with pytest-asyncio, AnyIO or `asyncio.run`.

@@ -21,12 +21,13 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
+from annotationlib import Format
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import EnumType
 from importlib.resources import files
 from pathlib import Path
-from typing import get_overloads
+from typing import Any, get_overloads
 
 import click
 from google.protobuf.descriptor import FieldDescriptor
@@ -183,7 +184,7 @@ def _returned_objects(clerk: type) -> Iterator[str]:
     """The methods of transactions, batches, locks, watches and mirrors."""
     for name in FACTORIES:
         method, full = getattr(clerk, name), f"python shardkv.{clerk.__name__}.{name}()"
-        annotation = re.split(r"[^\w.]", str(inspect.signature(method).return_annotation))[0]
+        annotation = re.split(r"[^\w.]", str(_signature_as_written(method).return_annotation))[0]
         returned = eval(annotation, inspect.unwrap(method).__globals__)
         for member in dir(returned) if returned.__module__.startswith("shardkv") else ():
             if PROTOCOL_METHOD.fullmatch(member):
@@ -228,9 +229,13 @@ def _proxy_parameters() -> Iterator[str]:
                 yield f"{fact} is required" if parameter.get("required") else fact
 
 
+def _signature_as_written(function: Any) -> inspect.Signature:
+    return inspect.signature(function, annotation_format=Format.STRING)
+
+
 def _signature(name: str, function: object) -> Iterator[str]:
     try:
-        found = inspect.signature(function)  # type: ignore[arg-type]
+        found = _signature_as_written(function)
     except TypeError, ValueError:  # It is not a function.
         return
     given = [each for each in found.parameters.values() if each.name not in ("self", "cls")]
@@ -244,7 +249,7 @@ def _signature(name: str, function: object) -> Iterator[str]:
         yield f"{name} takes {each.name} {f'at {place}' if by_place else 'by name'} {default}"
     yield f"{name} returns {'' if found.return_annotation is found.empty else found.return_annotation}"
     for overload in get_overloads(function) if inspect.isfunction(function) else ():
-        yield f"{name} returns {inspect.signature(overload).return_annotation}"
+        yield f"{name} returns {_signature_as_written(overload).return_annotation}"
     yield f"{name} is {'awaited' if inspect.iscoroutinefunction(function) else 'called'}"
 
 
