@@ -76,6 +76,10 @@ def code_of(revision: str | None) -> Iterator[Path]:
             ["git", "archive", revision], cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=60
         ).stdout
         subprocess.run(["tar", "-x"], cwd=directory, input=archive, check=True, timeout=60)
+        # The benchmarks import these packages, whose folders the last release has in `shardkv`. Delete in 0.20.
+        for part in (Path(directory, "shardkv_ops"), Path(directory, "shardkv_addons")):
+            if not part.exists():
+                part.symlink_to("shardkv")
         yield Path(directory)
 
 
