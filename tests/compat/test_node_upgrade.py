@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from threading import Event
 
+import psutil
 import pytest
 
 from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
@@ -96,6 +97,16 @@ class Nodes:
         assert self._running[n].wait(60) == 0
         self.start(n, version)
         self.wait_for_writes()
+
+    def kill_replicas(self, n):
+        """Kill the replicas of a node, and return the modules with which it has started their successors."""
+        node = psutil.Process(self._running[n].pid)
+        killed = node.children()
+        for replica in killed:
+            replica.kill()
+        until(lambda: len(set(node.children()) - set(killed)) == len(killed), seconds=60)
+        until(lambda: all("serve" in each.cmdline() for each in node.children()))
+        return {each.cmdline()[3] for each in node.children()}
 
     def readiness(self, version, n):
         return self.run(version, "health", self.addresses[n], "--ready", check=False)
@@ -245,6 +256,31 @@ def test_nodes_roll_back_within_the_hour_and_under_a_hold_and_otherwise_rise(nod
     nodes.wait_for_writes()
     nodes.run(new, "admin", "check")
     nodes.finish_workloads()
+
+
+def test_a_running_node_survives_the_replacement_of_its_package_in_both_directions(nodes, old, new, tmp_path):
+    installed = tmp_path / "installed"
+    # No fork server knows this path, so each new process imports what is installed when it starts.
+    version = new | {"PYTHONPATH": str(installed)}
+
+    def install(code):
+        (tmp_path / "next").symlink_to(code)
+        (tmp_path / "next").replace(installed)
+
+    install(old["PYTHONPATH"])
+    nodes.found(version)
+    nodes.start_workload("old", old)
+    before = placement(nodes.settled_status(new, 3))
+
+    install(ROOT)
+    assert nodes.kill_replicas(0) == {"shardkv.cli.main"}
+    nodes.settled_status(new, 3)
+    nodes.restart(0, version, commands=new)
+
+    install(old["PYTHONPATH"])
+    assert nodes.kill_replicas(0) == {"shardkv"}
+    assert placement(nodes.settled_status(new, 3)) == before
+    nodes.wait_for_writes()
 
 
 @pytest.mark.skipif(LEVEL == MIN_LEVEL, reason="the last release supports every level of the groups")
