@@ -96,6 +96,11 @@ def parse(module: ModuleType) -> tuple[ast.Module, list[bytes]]:
     return ast.parse(source), source.encode().splitlines()
 
 
+def type_of(annotation: ast.expr, module: ModuleType) -> str:
+    """The source text of an annotation, without the quotes of one that names a lazily imported type."""
+    return source_of(annotation, module).strip('"')
+
+
 def source_of(node: ast.expr, module: ModuleType) -> str:
     """The source text of an expression on one line, or the value of a named number."""
     if isinstance(node, ast.Name) and isinstance(value := getattr(module, node.id, None), int | float):
@@ -115,7 +120,7 @@ def format_call(name: str, parameters: Sequence[str], result: str = "") -> str:
 
 def parameters_of(node: ast.FunctionDef | ast.AsyncFunctionDef, module: ModuleType) -> list[str]:
     def parameter(argument: ast.arg, default: ast.expr | None = None) -> str:
-        annotation = f": {source_of(argument.annotation, module)}" if argument.annotation else ""
+        annotation = f": {type_of(argument.annotation, module)}" if argument.annotation else ""
         return argument.arg + annotation + (f" = {source_of(default, module)}" if default else "")
 
     given = node.args
@@ -139,7 +144,7 @@ def attributes_in(body: list[ast.stmt], module: ModuleType) -> Iterator[tuple[st
             case ast.AnnAssign(target=ast.Name(id=name) | ast.Attribute(attr=name)):
                 is_documented = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
                 doc = inspect.cleandoc(following.value.value) if is_documented else ""
-                yield name, Member(source_of(node.annotation, module), doc)
+                yield name, Member(type_of(node.annotation, module), doc)
 
 
 def members_in(body: list[ast.stmt], module: ModuleType) -> dict[str, Member]:
@@ -149,7 +154,7 @@ def members_in(body: list[ast.stmt], module: ModuleType) -> dict[str, Member]:
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             continue
         decorators = {source_of(each, module) for each in node.decorator_list}
-        result, doc = source_of(node.returns, module) if node.returns else "", ast.get_docstring(node) or ""
+        result, doc = type_of(node.returns, module) if node.returns else "", ast.get_docstring(node) or ""
         keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
         if decorators & {"contextmanager", "asynccontextmanager"}:
             keyword, result = "def", result.replace("Iterator", "ContextManager", 1)

@@ -57,7 +57,7 @@ class ThrowawayCluster:
     _killed: tuple[str, ...] = ()  # The addresses of the leaders that `kill_leader` has left down.
     _seen_map: "Config | None" = None  # The shard map as of the last `_use_clerk`.
     _temporary: Path | None = None  # The directory that this object has made. A user may choose another.
-    _watchdog: Watchdog | None = None
+    _watchdog: "Watchdog | None" = None
     _is_entered = False  # Whether a `with` block owns the cluster.
     _has_users_files = False  # Whether the user has chosen a directory that had files before that block.
 

@@ -37,7 +37,11 @@ from pathlib import Path
 from typing import Any
 
 MODULE = "shardkv"
-OURS = ([sys.executable, "-m", MODULE], [sys.executable, "-P", "-m", MODULE])
+OURS = (
+    [sys.executable, "-m", MODULE],
+    [sys.executable, "-P", "-m", MODULE],
+    [sys.executable, "-P", "-m", "shardkv.cli.main"],  # The last release starts its servers so. Delete in 0.20.
+)
 INTO = ["ip", "netns", "exec"]  # This and the name of a network namespace may precede a command.
 PADDING = 16 << 10  # The bytes reserved for a child's arguments, where `ps` and `Process.running` read them.
 # These variables are read when Python starts, so a forked child cannot change them.
@@ -394,7 +398,7 @@ def _set_up_child(request: dict[str, Any], files: list[int]) -> None:
     os.environ.clear()
     os.environ.update(request["environment"])
     arguments = request["arguments"]
-    sys.argv = [sys.modules[f"{MODULE}.__main__"].__file__ or "", *arguments[arguments.index(MODULE) + 1 :]]
+    sys.argv = [sys.modules[f"{MODULE}.__main__"].__file__ or "", *arguments[arguments.index("-m") + 2 :]]
     sys.orig_argv = arguments
     _set_process_title(arguments)
     sys.stdout.reconfigure(line_buffering=os.isatty(1))  # type: ignore[union-attr]

@@ -1,4 +1,4 @@
-"""Frameworks and mocks read signatures, which evaluates annotations. A name for type checkers only would fail."""
+"""pytest and mocks read signatures, which fails if an annotation has a name for type checkers only."""
 
 import inspect
 from importlib import import_module

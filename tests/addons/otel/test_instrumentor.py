@@ -14,6 +14,7 @@ import shardkv
 from shardkv import AsyncShardClerk, ShardClerk
 from shardkv.client.watches.feeds import Feed
 from shardkv.otel import ShardKVInstrumentor
+from shardkv_addons.otel import instrumentor as instrumentor_module
 from shardkv_addons.otel.methods import rows
 from tests.client.both_clerks import both_clerks, done
 
@@ -113,5 +114,5 @@ def test_the_import_without_opentelemetry_names_the_extra(monkeypatch):
     missing = "opentelemetry.instrumentation.instrumentor"
     monkeypatch.setitem(sys.modules, missing, None)
     with pytest.raises(ModuleNotFoundError, match=r"shardkv\.otel needs .* pip install .*\[otel\]") as raised:
-        runpy.run_path(shardkv.otel.__file__)
+        runpy.run_path(instrumentor_module.__file__)
     assert raised.value.name == missing

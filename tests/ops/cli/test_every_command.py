@@ -76,12 +76,12 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A directory without a cluster, and no state of earlier commands."""
     monkeypatch.chdir(tmp_path)
     for module in (
-        "admin.backups.common",
-        "admin.backups.put_back",
-        "admin.backups.restore_settings",
-        "cli.backups.backup",
+        "admin.common",
+        "admin.put_back",
+        "admin.restore_settings",
+        "cli.backup",
     ):
-        monkeypatch.setattr(f"shardkv.{module}.CONTROLLER_TIMEOUT_SECONDS", 0.05)
+        monkeypatch.setattr(f"shardkv_addons.backup.{module}.CONTROLLER_TIMEOUT_SECONDS", 0.05)
     forget()
 
 

@@ -111,8 +111,8 @@ def test_an_expired_certificate_ends_the_call_in_spite_of_a_given_timeout(tls):
 def test_a_command_names_the_defect_with_the_status_and_kind_of_a_timeout(command, kind, tls, monkeypatch):
     expire(tls.cert, tls.ca.parent)
     monkeypatch.setattr("shardkv_ops.cli.shared.first_contact.REJECTION_SECONDS", 0.0)
-    for module in ("cli.shared.session", "client._sync.driver"):
-        monkeypatch.setattr(f"shardkv.{module}.TcpDialer", lambda **_: Controllers([[OURS]]))
+    for module in ("shardkv_ops.cli.shared.session", "shardkv.client._sync.driver"):
+        monkeypatch.setattr(f"{module}.TcpDialer", lambda **_: Controllers([[OURS]]))
     options = ["--controllers", "c0:1", "--timeout", "1h", "-o", "json", *flags(tls)]
     result = CliRunner().invoke(main, [*command.split(), *options])
     error = json.loads(result.stdout)["error"]

@@ -70,9 +70,6 @@ def _only_logging_in(monkeypatch):
         ("certs pki --client --host h", "--host is ignored with --client"),
         ("certs pki --http --cluster c", "--cluster is ignored with --http"),
         ("certs pki --client", ""),
-        ("dump --apostrophe", "for JSON Lines"),
-        ("dump keys.csv --apostrophe", ""),
-        ("dump --format csv --apostrophe", ""),
         ("init --recover --replace-after 1h", "with --recover"),
         ("load --from redis://h --encoding utf-8", "with --from"),
         ("load --format jsonl --dialect quoted", "with --format jsonl"),
@@ -165,3 +162,11 @@ def test_bench_says_which_workload_wins(options, warning, monkeypatch):
     monkeypatch.setattr("shardkv_addons.benchmark.cli.bench._query_map", stop_here)
     stderr = stderr_of(f"bench {options}", status=1)
     assert warning in stderr and stderr.count("ignored") == bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_ignored"), [("dump", True), ("dump keys.csv", False), ("dump --format csv", False)]
+)
+def test_dump_warns_that_json_lines_ignore_the_apostrophe(line, is_ignored):
+    stderr = stderr_of(f"{line} --apostrophe --timeout 0.05", status=3)
+    assert ("--apostrophe is ignored for JSON Lines" in stderr) == is_ignored
