@@ -1,6 +1,6 @@
 """Registers the scheme `shardkv://` with kombu, so that a URL alone selects our broker for Celery.
 
-kombu has no entry point for transports, and since 5.7 it rejects an import path in a URL. But it loads the
+kombu has no entry point for transports, and it rejects an import path in a URL. But it loads the
 entry points for serializers before Celery opens any connection, so `pyproject.toml` lists this module there.
 Every program that uses kombu therefore imports it. It must stay cheap, and must not import Celery.
 """

@@ -337,8 +337,8 @@ class Pool:
         self._autoscaler = autoscaler
 
     def size(self) -> float:
-        """Assumes that gevent's own pool has the size. In Celery 5.5, `num_processes` counts its greenlets."""
-        size: int | None = self._outer._pool.size if self._outer.is_green else self._outer.num_processes
+        """Assumes that `num_processes` is the limit, also in a pool of threads or greenlets."""
+        size: int | None = self._outer.num_processes
         return inf if size is None else size
 
     def slots(self) -> float:
@@ -450,7 +450,7 @@ def adapt_pool(consumer: Any, on_child_up: Callable[[], None], on_unreceived: Ca
     if isinstance(pool, prefork.TaskPool) and consumer.hub is not None:
         _require(pool, "_pool")
         return PreforkPool(pool, autoscaler, on_child_up, on_unreceived)
-    _require(pool, "_pool.size" if pool.is_green else "num_processes")
+    _require(pool, "num_processes")
     return Pool(pool, autoscaler)
 
 

@@ -19,8 +19,7 @@ def without_token(url: str, mask: str = "**") -> str:
 def hide_namespaced_urls() -> None:
     """Make `inspect conf` and `report` hide settings such as Django's CELERY_BROKER_URL.
 
-    Celery 5.7 masks a broker's URL only if its setting has no namespace. It has no hook for this, so its
-    pattern for the names of secret settings is extended. Before Celery 5.7, both commands fail if
-    `result_backend` lists several hosts.
+    Celery masks a broker's URL only if its setting has no namespace. It has no hook for this, so its
+    pattern for the names of secret settings is extended.
     """
     internals.hide_settings("_BROKER_(READ_|WRITE_)?URL$")
