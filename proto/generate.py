@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from grpc_tools import protoc
+from scripts.protoc import run_protoc
 
 # For each package, the file with its public service. The package's internal file, which is named after the
 # package, imports it.
@@ -20,12 +20,11 @@ PUBLIC = {"shardctrler": "controller", "shardkv": "kv"}
 def generate(root: Path, target: Path) -> list[Path]:
     """Write the generated files of each package below `target`, and return their paths relative to it."""
     for proto in sorted((root / "proto").glob("*/*.proto")):
-        arguments = ["protoc", f"-I{root / 'proto'}", f"--python_out={target}", f"--pyi_out={target}"]
+        arguments = [f"-I{root / 'proto'}", f"--python_out={target}", f"--pyi_out={target}"]
         if proto.stem == PUBLIC.get(proto.parent.name):
             arguments.append(f"--grpc_python_out={target}")
             shutil.copyfile(proto, target / proto.parent.name / proto.name)  # The wheel ships this copy.
-        if protoc.main([*arguments, str(proto)]) != 0:
-            sys.exit(f"{proto}: protoc failed")
+        run_protoc(*arguments, str(proto))
     made = sorted(path for path in target.glob("*/*_pb2*.py*") if path.suffix != ".pyc")
     for path in made:  # protoc imports by folder name, but our packages are imported below `shardkv`.
         path.write_text(re.sub(r"(?m)^from shardctrler\b", "from shardkv.shardctrler", path.read_text()))

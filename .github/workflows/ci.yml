@@ -27,6 +27,9 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       # Root installs the tools, and makes network namespaces and loop devices.
       - run: sudo git config --system --add safe.directory "$PWD"
       - uses: mamba-org/setup-micromamba@v2 # The CI script installs Valkey with it.

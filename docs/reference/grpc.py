@@ -1,6 +1,5 @@
 """The gRPC reference, from the comments of the .proto files."""
 
-import sys
 import tempfile
 import textwrap
 from collections.abc import Iterator
@@ -8,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorSet
-from grpc_tools import protoc
+
+from scripts.protoc import run_protoc
 
 from .markdown import WIDTH, inline, link, table
 
@@ -81,6 +81,5 @@ def grpc_page() -> Iterator[str]:
     with tempfile.TemporaryDirectory() as scratch:
         output = Path(scratch, "descriptors")
         for proto in PROTOS:
-            if protoc.main(["protoc", f"-I{PROTO_FOLDER}", "--include_source_info", f"-o{output}", proto]):
-                sys.exit(f"{proto}: protoc failed")
+            run_protoc(f"-I{PROTO_FOLDER}", "--include_source_info", f"-o{output}", proto)
             yield from describe_proto(FileDescriptorSet.FromString(output.read_bytes()).file[0])

@@ -14,6 +14,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from bench.isolation import proxies_for_downloads
+from scripts.protoc import run_protoc
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util.extras import install_advice
 from shardkv_ops.local.ports import free_port_base
@@ -140,6 +141,17 @@ def test_a_wheel_holds_one_name_and_no_tests(wheel: Path) -> None:
     assert not [name for name in names if {"tests", "bench", "proto"} & set(name.split("/"))]
 
 
+def test_pip_names_the_python_for_servers_if_it_has_a_later_one(wheel: Path) -> None:
+    """pip prints the first requirement that it cannot satisfy."""
+    (ours,) = metadata.distributions(path=[str(wheel)])
+    later = {"extra": "server", "python_version": "3.15"}
+    first = next(
+        each for each in map(Requirement, ours.requires) if each.marker and each.marker.evaluate(later)
+    )
+    assert first.name == "rocksdict" and "NEED-PYTHON-3.14" in str(first)
+    assert metadata.version("rocksdict") in first.specifier, "the advice must not exclude a future wheel"
+
+
 def checksums(wheel: Path) -> dict[str, int]:
     return {file.filename: file.CRC for file in zipfile.ZipFile(wheel).infolist()}
 
@@ -157,11 +169,9 @@ def test_a_wheel_has_nothing_from_an_earlier_build(wheel: Path, tmp_path: Path) 
 
 @pytest.mark.parametrize("name", ["shardkv/kv.proto", "shardkv/shardctrler/controller.proto"])
 def test_a_public_proto_file_of_the_wheel_compiles_alone(name: str, wheel: Path, tmp_path: Path) -> None:
-    pytest.importorskip("grpc_tools")
     proto = tmp_path / Path(name).name
     proto.write_bytes(zipfile.ZipFile(wheel).read(name))
-    command = [sys.executable, "-m", "grpc_tools.protoc", "-I.", "--grpc_python_out=.", proto.name]
-    subprocess.run(command, check=True, cwd=tmp_path, timeout=60)
+    run_protoc("-I.", "--grpc_python_out=.", proto.name, directory=tmp_path)
     assert "Stub" in (tmp_path / f"{proto.stem}_pb2_grpc.py").read_text()
 
 

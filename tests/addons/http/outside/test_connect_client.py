@@ -4,13 +4,13 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 from importlib.resources import files
 from pathlib import Path
 
 import pytest
 
 from bench.isolation import proxies_for_downloads
+from scripts.protoc import run_protoc
 from shardkv.testing import ThrowawayCluster
 from tests.addons.http.clients import Client, http_proxy
 from tests.helpers.waiting import until
@@ -31,8 +31,8 @@ def project(tmp_path_factory):
     install = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
     subprocess.run(install, cwd=directory, env=os.environ | proxies_for_downloads(), check=True, timeout=90)
     (directory / "kv.proto").write_bytes((files("shardkv") / "kv.proto").read_bytes())
-    protoc = [sys.executable, "-m", "grpc_tools.protoc", "-I.", "--plugin=node_modules/.bin/protoc-gen-es"]
-    subprocess.run([*protoc, "--es_out=target=js:.", "kv.proto"], cwd=directory, check=True, timeout=60)
+    plugin = "--plugin=node_modules/.bin/protoc-gen-es"
+    run_protoc("-I.", plugin, "--es_out=target=js:.", "kv.proto", directory=directory)
     return directory
 
 
