@@ -54,7 +54,7 @@ async def test_the_state_is_flushed_once_a_replay_would_be_costly_and_the_log_st
         assert script.core.log.base_index == 0
 
 
-@in_virtual_time
+@in_virtual_time(limit=1_000_000.0)
 async def test_a_quiet_log_levels_off_in_memory_and_on_disk(monkeypatch):
     monkeypatch.setattr("shardkv.raft.wal.MAX_SEGMENT_ENTRIES", 10)
     async with as_follower(aging=AGING) as script:
