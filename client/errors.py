@@ -380,6 +380,10 @@ def claim_of(unknown: Claim | OutcomeUnknown, user: str) -> Claim:
 RANGE_KINDS = {SCAN_OP, RANGE, RANGE_BACK, DELETE_RANGE}
 
 
+class InSeveralGroups(ShardKVError, kind="InSeveralGroups"):
+    """Nothing was applied, because only a single-group transaction can return the results of its writes."""
+
+
 def error_for_status(status: int, kind: int = GET) -> ShardKVError:
     """Return the error for a status, given the operation's kind.
 

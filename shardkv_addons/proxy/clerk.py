@@ -2,13 +2,14 @@
 
 from math import inf
 
-from shardkv.client.internal import ClerkInternals, InterceptingClerk
+from shardkv import AsyncShardClerk
+from shardkv.client.internal import ClerkInternals
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import WRONG_LOGIN
 from shardkv.wire.security.auth import Login
 
 
-class LoginClerk(InterceptingClerk):
+class LoginClerk(AsyncShardClerk):
     """The clerk of one login, with what `Logins` knows about that login."""
 
     acts_for: Login | None = None  # None stands for the clients without a login.

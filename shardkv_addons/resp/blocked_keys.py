@@ -7,32 +7,17 @@ be applied. A probe ends as soon as its key could be written.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
-from shardkv.client.errors import DeadlineExceeded, ShardKVError
-from shardkv.wire.kv.frames import DELETE
-from shardkv.wire.kv.transactions import Body
-
-
-class KeysBlocked(DeadlineExceeded, kind="KeysBlocked"):
-    """A commit was not applied, because one of its keys is unreachable, locked, or has an unfinished write."""
-
-    def __init__(self, keys: Collection[bytes]) -> None:
-        super().__init__("another transaction holds one of its keys, and may be waiting for a failed group")
-        self.keys = keys  # The keys that may be the cause.
-
-
-def impossible_delete(key: bytes) -> Body:
-    """A delete whose expectations contradict each other. A server first checks for space and locks."""
-    return Body(expected=((key, None), (key, b"")), writes=((DELETE, key, b""),))
+from shardkv import ShardKVError
 
 
 class BlockedKeys:
     """The running probes of one clerk. All commands that wait for a key share its probe."""
 
-    def __init__(self, commit: Callable[[Body], Awaitable[object]]) -> None:
-        self._commit = commit
+    def __init__(self, probe_write: Callable[[bytes], Awaitable[None]]) -> None:
+        self._probe_write = probe_write
         self.probes: dict[bytes, asyncio.Task[None]] = {}
 
     async def find(self, keys: Iterable[bytes], timeout: float) -> set[bytes]:
@@ -50,6 +35,6 @@ class BlockedKeys:
     async def _probe(self, key: bytes) -> None:
         try:
             with suppress(ShardKVError):  # If the error concerns a command too, its own commit reports it.
-                await self._commit(impossible_delete(key))
+                await self._probe_write(key)
         finally:
             del self.probes[key]

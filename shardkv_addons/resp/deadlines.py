@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import ClassVar
 
-from shardkv.client.errors import DeadlineExceeded
+from shardkv import DeadlineExceeded
 
 # A command whose time was used up by failures at other groups still gets this share of the timeout. Each
 # further dead group delays the connection by as much, once.

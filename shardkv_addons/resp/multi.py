@@ -14,7 +14,8 @@ A second key has a digest of the commands, so that another transaction with the 
 from collections.abc import Awaitable, Callable, Container, Iterator
 from hashlib import blake2b
 
-from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError, ValueTooLarge
+from shardkv import CounterOverflow, NotANumber, ShardKVError, ValueTooLarge
+from shardkv.client.internal import Expected
 from shardkv.wire.util.text import format_mib
 from shardkv_addons.resp.clerk import ProxyClerk
 from shardkv_addons.resp.commands.expiration import current_time
@@ -33,7 +34,7 @@ from shardkv_addons.resp.replies import (
     encode,
     error_reply,
 )
-from shardkv_addons.resp.transaction import Expected, Footprint, footprint_of
+from shardkv_addons.resp.transaction import Footprint, footprint_of
 from shardkv_addons.resp.work import (
     MultiKeyWork,
     ReadModifyWrite,

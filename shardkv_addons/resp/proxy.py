@@ -5,10 +5,11 @@ from collections.abc import Sequence
 from itertools import count
 from weakref import WeakSet
 
+from shardkv import Login
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
-from shardkv.wire.security.auth import Audit, Login
+from shardkv.wire.security.auth import Audit
 from shardkv.wire.security.tls import TlsFiles
 from shardkv_addons.proxy.logins import NotVerified
 from shardkv_addons.proxy.server import Proxy

@@ -9,8 +9,6 @@ from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from shardkv.client.core.operations import READ_TRAFFIC, WRITE_TRAFFIC
-from shardkv.client.core.requests import pack_increment
 from shardkv.wire.kv.frames import (
     APPEND,
     CAS_OP,
@@ -23,17 +21,19 @@ from shardkv.wire.kv.frames import (
     WITH_TTL,
     Status,
     pack_cas,
+    pack_delta,
 )
 from shardkv.wire.kv.transactions import without_ttl
 from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, pack_with_ttl, unpack_remaining_ttl, with_optional_ttl
 from shardkv_addons.resp.replies import OK, Reply, SimpleString
 
 NO_TTL, ABSENT = -1, -2  # What PTTL replies for a permanent key, and for a key that does not exist.
+IS_READ, IS_WRITE = False, True
 
 # It turns the status and the value of an operation into the reply.
 ToReply = Callable[[int, bytes], Reply]
-Step = tuple[int, bytes, bytes, int, ToReply]
-"""One operation: its kind, key, argument, traffic class and `ToReply`.
+Step = tuple[int, bytes, bytes, bool, ToReply]
+"""One operation: its kind, key and argument, whether it writes, and its `ToReply`.
 
 It is a plain tuple, because each command creates one.
 """
@@ -141,7 +141,7 @@ def milliseconds_left(status: int, value: bytes) -> int:
 
 def is_blind(step: Step) -> bool:
     """Whether this is a blind write, which a transaction can do without reading the key."""
-    return step[3] == WRITE_TRAFFIC and without_ttl(step[0], step[2])[0] != CAS_OP
+    return step[3] and without_ttl(step[0], step[2])[0] != CAS_OP
 
 
 def blind_writes(work: TransactionalWork) -> Sequence[Step] | None:
@@ -179,39 +179,39 @@ def reply_of_write(step: Step, result: int) -> Reply:
 
 
 def get(key: bytes, to_reply: ToReply = value_or_nil) -> Step:
-    return GET, key, b"", READ_TRAFFIC, to_reply
+    return GET, key, b"", IS_READ, to_reply
 
 
 def probe(key: bytes, to_reply: ToReply) -> Step:
     """Read whether a key exists and its TTL, without its value."""
-    return TTL, key, b"", READ_TRAFFIC, to_reply
+    return TTL, key, b"", IS_READ, to_reply
 
 
 def put(key: bytes, value: bytes, ttl_ms: int = NO_EXPIRY) -> Step:
     if ttl_ms == NO_EXPIRY:
-        return PUT, key, value, WRITE_TRAFFIC, ok
-    return WITH_TTL, key, pack_with_ttl(ttl_ms, PUT, value), WRITE_TRAFFIC, ok
+        return PUT, key, value, IS_WRITE, ok
+    return WITH_TTL, key, pack_with_ttl(ttl_ms, PUT, value), IS_WRITE, ok
 
 
 def put_if_absent(key: bytes, value: bytes, ttl_ms: int, to_reply: ToReply) -> Step:
     kind, argument = with_optional_ttl(CAS_OP, pack_cas(None, value), ttl_ms)
-    return kind, key, argument, WRITE_TRAFFIC, to_reply
+    return kind, key, argument, IS_WRITE, to_reply
 
 
 def append(key: bytes, value: bytes) -> AtomicWork:
     """An append runs as a transaction, because on its own it does not return the new length."""
-    return AtomicWork([(APPEND, key, value, WRITE_TRAFFIC, number)], first)
+    return AtomicWork([(APPEND, key, value, IS_WRITE, number)], first)
 
 
 def increment(key: bytes, by: int, ttl_ms: int = NO_EXPIRY) -> Step:
-    """Increment a counter. `ttl_ms` applies only if this creates the key."""
-    kind, argument = with_optional_ttl(INCR, pack_increment(by), ttl_ms)
-    return kind, key, argument, WRITE_TRAFFIC, number
+    """Increment a counter by a 64-bit integer. `ttl_ms` applies only if this creates the key."""
+    kind, argument = with_optional_ttl(INCR, pack_delta(by), ttl_ms)
+    return kind, key, argument, IS_WRITE, number
 
 
 def delete(key: bytes) -> Step:
-    return DELETE, key, b"", WRITE_TRAFFIC, was_done
+    return DELETE, key, b"", IS_WRITE, was_done
 
 
 def expire(key: bytes, ttl_ms: int) -> Step:
-    return EXPIRE, key, pack_ttl(ttl_ms), WRITE_TRAFFIC, was_done
+    return EXPIRE, key, pack_ttl(ttl_ms), IS_WRITE, was_done

@@ -7,11 +7,11 @@ import pytest
 
 from shardkv import Change, Synced, TransactionConflict, TransactionTooLarge, ValueTooLarge
 from shardkv import shardkv_pb2 as pb
+from shardkv.client.internal import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.transactions import MAX_READ_BYTES
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PART_KEYS, MAX_PARTS, MAX_RANGES_BYTES
-from shardkv_addons.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from tests.addons.resp.simulated import SimulatedProxy
 from tests.client.wide_cluster import begin_slow_move, key_in_each_shard
 from tests.gateway.grpc_world import HERE, THERE, Context, Write, failure, identity, leader, service_at

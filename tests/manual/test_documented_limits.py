@@ -7,6 +7,7 @@ import click
 from shardkv.client.core.clerk_core import MAX_OUTSTANDING
 from shardkv.client.core.commit.part_sizes import MAX_UNSPLIT_BYTES
 from shardkv.client.core.requests import MAX_OUTSTANDING_PER_CALL
+from shardkv.client.internal import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS
@@ -32,7 +33,6 @@ from shardkv.wire.rpc import stream
 from shardkv.wire.rpc.acceptor import AcceptorOptions
 from shardkv_addons.http.connection import HttpLimits
 from shardkv_addons.resp.session import MAX_WATCHED
-from shardkv_addons.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv_ops.cli.main import main
 from tests.check.sources import ROOT
 

@@ -30,7 +30,6 @@ from shardkv.client.core.operations import (
     ClaimRenewal,
     GroupClocks,
     IdempotentTransaction,
-    InSeveralGroups,
     LoadWrite,
     Operation,
     OutcomeQuery,
@@ -43,7 +42,7 @@ from shardkv.client.core.transport.lanes import TTL_KINDS, LaneSelector, update_
 from shardkv.client.core.transport.options import BatcherOptions
 from shardkv.client.core.transport.replica_selector import ReplicaSelector
 from shardkv.client.core.transport.router import HEDGE_SECONDS, Router
-from shardkv.client.errors import DeadlineExceeded, Unavailable, with_certificate_reason
+from shardkv.client.errors import DeadlineExceeded, InSeveralGroups, Unavailable, with_certificate_reason
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, Shard, ShardId
 from shardkv.wire.kv.frames import ABANDON, RANGE_BACK, READ, WRITE
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES

@@ -5,9 +5,8 @@ The cluster stores only TTLs. The proxy converts Unix timestamps to and from TTL
 
 import time
 
-from shardkv.wire.kv.frames import MAX_COUNTER, MIN_COUNTER
 from shardkv.wire.kv.ttl import NO_EXPIRY
-from shardkv_addons.resp.commands.numbers import parse_integer, supported_ttl
+from shardkv_addons.resp.commands.numbers import MAX_INTEGER, MIN_INTEGER, parse_integer, supported_ttl
 from shardkv_addons.resp.replies import CommandError, Reply
 from shardkv_addons.resp.work import (
     ABSENT,
@@ -38,7 +37,7 @@ def parse_expiration(text: bytes, unit: bytes, command: str, must_be_positive: b
     unit_ms, is_timestamp = UNITS[unit]
     given_ms, now = parse_integer(text) * unit_ms, now_ms()
     deadline_ms = given_ms if is_timestamp else given_ms + now
-    if given_ms < (1 if must_be_positive else MIN_COUNTER) or deadline_ms > MAX_COUNTER:
+    if given_ms < (1 if must_be_positive else MIN_INTEGER) or deadline_ms > MAX_INTEGER:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
     return deadline_ms - now
 

@@ -15,8 +15,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import zip_longest
 
-from shardkv.client._async.clerk import AsyncShardClerk
-from shardkv.client.errors import OutcomeUnknown, PermissionDenied, ShardKVError
+from shardkv import AsyncShardClerk, OutcomeUnknown, PermissionDenied, ShardKVError
 from shardkv.wire.kv.frames import after_prefix
 from shardkv_addons.resp.commands.numbers import is_below, parse_integer
 from shardkv_addons.resp.read_budget import ReadBudget

@@ -4,6 +4,8 @@ from shardkv.wire.kv.frames import parse_number
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS, NO_EXPIRY
 from shardkv_addons.resp.replies import CommandError
 
+MIN_INTEGER, MAX_INTEGER = -(1 << 63), (1 << 63) - 1  # The range of the protocol's integers.
+
 
 def parse_integer(text: bytes) -> int:
     """Parse a signed 64-bit integer. Raises CommandError."""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b, sha1
 
-from shardkv.client._async.clerk import AsyncShardClerk
+from shardkv import AsyncShardClerk
 from shardkv.wire.kv.ttl import NO_EXPIRY
 from shardkv_addons.resp.commands.keyspace import RangeWork, matching, spans_of
 from shardkv_addons.resp.commands.numbers import parse_integer, supported_ttl

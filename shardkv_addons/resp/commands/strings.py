@@ -3,11 +3,10 @@
 from collections.abc import Container, Sequence
 from functools import partial
 
-from shardkv.wire.kv.frames import MIN_COUNTER
 from shardkv.wire.kv.ttl import NO_EXPIRY
 from shardkv_addons.resp.commands.expiration import UNITS, expire_or_delete, parse_expiration
 from shardkv_addons.resp.commands.floats import add_floats
-from shardkv_addons.resp.commands.numbers import parse_integer, supported_ttl
+from shardkv_addons.resp.commands.numbers import MIN_INTEGER, parse_integer, supported_ttl
 from shardkv_addons.resp.commands.unsupported import wrong_argument_count
 from shardkv_addons.resp.replies import OK, SYNTAX_ERROR, CommandError, Reply
 from shardkv_addons.resp.work import (
@@ -183,7 +182,7 @@ def setrange(arguments: list[bytes], prefix: bytes) -> TransactionalWork:
 
 def incr(arguments: list[bytes], prefix: bytes, sign: int) -> Step:
     by = parse_integer(arguments[1]) if len(arguments) > 1 else 1
-    if by == MIN_COUNTER and sign < 0:
+    if by == MIN_INTEGER and sign < 0:
         raise CommandError("ERR decrement would overflow")
     return increment(prefix + arguments[0], sign * by)
 

@@ -9,12 +9,12 @@ from unittest import mock
 import pytest
 
 from shardkv import PermissionDenied, UndoConflict
+from shardkv.client.internal import LEVEL_RETRY_SECONDS
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import PREPARES
-from shardkv_addons.resp.clerk import LEVEL_RETRY_SECONDS
 from shardkv_addons.resp.work import put
 from tests.addons.resp.concurrency import alongside, spread
 from tests.addons.resp.simulated import (

@@ -7,6 +7,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.core.commit import covers
+from shardkv.client.internal import MAX_OPERATIONS
 from shardkv.server.contention.turn_contender import Needs
 from shardkv.server.contention.turn_fairness import PROBATION_SECONDS, TICKET_GAP
 from shardkv.wire.kv import turns as reservations
@@ -14,7 +15,6 @@ from shardkv.wire.kv.frames import PUT, MalformedFrame
 from shardkv.wire.kv.transactions import MAX_KEYS, Body, unpack
 from shardkv.wire.kv.turns import TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.rpc.fairness import CONNECTION
-from shardkv_addons.resp.transaction import MAX_OPERATIONS
 from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import Context, leader, service_at
 from tests.helpers.cases import cases
