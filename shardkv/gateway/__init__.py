@@ -18,6 +18,8 @@ has no permissions for keys, so it calls other replicas in the name of its calle
     clerks.py            runs cross-group transactions and watches with a clerk for each login
     local_dialer.py      serves the callers that have only a certificate
 
+A proxy runs the service without a replica. `proxy_service.py` is its interface, and `replace.py` adds a call.
+
 The other services:
 
     controller.py        the service `Controller`, with the handlers of `controller_handlers.py`

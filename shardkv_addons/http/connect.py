@@ -14,7 +14,6 @@ from google.protobuf.message import DecodeError
 
 from shardkv import kv_pb2
 from shardkv.gateway.errors import CallFailed, ErrorCode
-from shardkv.gateway.server import MAX_REQUEST_BYTES
 from shardkv.wire.kv.transactions import MAX_KEYS
 from shardkv_addons.http.connection import json_line, response
 from shardkv_addons.http.errors import HttpError, deadline_exceeded, error_document, error_headers, invalid
@@ -93,8 +92,7 @@ class ConnectMethod:
         Query(exchange.query)  # This rejects all parameters.
         if exchange.header("Connect-Protocol-Version") not in (None, "1"):
             raise invalid("the only supported Connect-Protocol-Version is 1")
-        # Three times the size of the largest value leaves room for the two values of a `Cas` in base64.
-        data = await exchange.read_body(max(MAX_REQUEST_BYTES, 3 * exchange.clerk.known_limits.value_bytes))
+        data = await exchange.read_body(exchange.clerk.max_request_bytes)
         if self.is_stream:
             exchange.check_not_compressed("Connect-Content-Encoding")
             envelope, data = data[: ENVELOPE.size], data[ENVELOPE.size :]

@@ -1,27 +1,16 @@
-"""One request and its response. To the service `KV`, it takes the place of grpcio's context."""
+"""One request and its response. It also makes the request's calls of the service `KV`."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import replace
-from hashlib import blake2b
-from typing import Any
+from collections.abc import Callable
+from contextlib import suppress
 
 from aiohttp import HttpVersion11, web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from shardkv import kv_pb2
-from shardkv.access.unary import has_identity, permission_for
-from shardkv.client.errors import ShardKVError
+from shardkv import ShardKVError
 from shardkv.gateway.errors import CallFailed, ErrorCode, drop_tracebacks
-from shardkv.gateway.interceptor import failure_of
-from shardkv.gateway.parking import OpenCall
-from shardkv.gateway.principal import PRINCIPAL
-from shardkv.wire.calls import Permission
-from shardkv.wire.kv.frames import NO_SESSION
-from shardkv.wire.kv.request_tags import RequestTag
+from shardkv.gateway.proxy_service import SERVICE_PATH, ProxyCall
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
-from shardkv.wire.util.read_meter import READ_METER
 from shardkv_addons.http.clerk import HttpClerk
 from shardkv_addons.http.connection import (
     JSON,
@@ -43,23 +32,16 @@ from shardkv_addons.http.errors import (
 from shardkv_addons.http.sliced_response import SlicedResponse
 from shardkv_addons.http.targets import parse_number, split_target
 
-SERVICE = kv_pb2.DESCRIPTOR.services_by_name["KV"]
-SERVICE_PATH = f"/{SERVICE.full_name}/"
 MAX_TIMEOUT_MS = 10**10 - 1  # The Connect protocol allows ten digits.
-MIN_SECONDS = 0.001  # The service would take a remaining time of 0 for no deadline.
 # Beside the body itself, a call holds it as a message, as operations and as a frame. One more copy stands for
 # the temporary ones, which leave gaps in the heap.
 BODY_COPIES = 4
 ITERATIONS_TO_CLOSE = 6  # The loop needs about so many to close a TLS connection, and to unwind its two tasks.
 ELEMENT_BYTES = 400  # The objects for one operation of a batch or a transaction take about this much memory.
 
-Handler = Callable[[Any, "Exchange"], Awaitable[Any]]  # Like a method of the service, it takes a request.
 
-
-class Exchange:
+class Exchange(ProxyCall):
     """Reads a request, calls the service for it, and writes the response. Its methods raise CallFailed."""
-
-    open_call: OpenCall  # The proxy sets this when it admits the request.
 
     def __init__(self, request: web.BaseRequest, timeout: float) -> None:
         """`timeout` is in seconds, for each call of the service, unless the request has a timeout itself."""
@@ -69,11 +51,7 @@ class Exchange:
         self.method: str = request.method
         self.headers = request.headers
         self.path, self.query = split_target(request.raw_path)
-        self._waited_seconds = 0.0  # The waits for the cluster before the first call count toward its timeout.
         self._stream: SlicedResponse | None = None
-        self.requested_timeout: float | None = None  # In seconds.
-        self._deadline = 0.0  # That of the current call, by the event loop's clock.
-        self.has_sent_write = False
         self._decoded_bytes = 0  # The memory of what is made from the body.
         self._result_bytes = 0  # The most that the current call has held of its results.
 
@@ -89,18 +67,6 @@ class Exchange:
             self.requested_timeout = parse_number(text, "Connect-Timeout-Ms", 1, MAX_TIMEOUT_MS) / 1000
 
     @property
-    def timeout(self) -> float:
-        return self.requested_timeout or self._timeout
-
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Count the time of a block as part of the first call."""
-        clock = asyncio.get_running_loop().time
-        started_at = clock()
-        yield
-        self._waited_seconds += clock() - started_at
-
-    @property
     def clerk(self) -> HttpClerk:
         assert self.connection.session is not None, "the request has not logged in"
         return self.connection.session.clerk
@@ -109,9 +75,8 @@ class Exchange:
         """The servers' limit for a value. It is requested again before it rejects a body."""
         limits = self.clerk.known_limits
         if (self._request.content_length or 0) > limits.value_bytes:
-            seconds = max(self.timeout - self._waited_seconds, MIN_SECONDS)
             # The last known limit applies while no group replies.
-            with self.waiting(), suppress(ShardKVError):
+            with self.waiting() as seconds, suppress(ShardKVError):
                 await self.clerk.limits(timeout=seconds)
         return limits.value_bytes
 
@@ -178,61 +143,8 @@ class Exchange:
             self._result_bytes = 0
             self.connection.set_call_bytes(self._decoded_bytes)
 
-    # ---- Calls of the service
-
-    async def call(self, method: str, request: Any, handler: Handler | None = None) -> Any:
-        """Call a unary method of `KV`, or a `handler` that takes its place, and return the reply."""
-        handler = handler or getattr(self.clerk.service, method)
-        path = SERVICE_PATH + method
-        self._deadline = asyncio.get_running_loop().time() + self.timeout - self._waited_seconds
-        self._waited_seconds = 0.0
-        if permission_for(path, request) is Permission.WRITE:
-            self._set_identity(method, request)
-            self.has_sent_write = True
-        metering = READ_METER.set(self._count_results)
-        try:
-            with self.open_call.executing():
-                return await handler(request, self)
-        except Exception as error:
-            raise failure_of(path, error, request, is_repeated=False) from None
-        finally:
-            READ_METER.reset(metering)
-            self._release_results()
-
-    def call_stream(self, method: str, request: Any) -> AsyncGenerator[Any]:
-        """Call a method of `KV` that streams its replies."""
-        READ_METER.set(self.connection.set_backlog_bytes)
-        return getattr(self.clerk.service, method)(request, self)
-
-    def _set_identity(self, method: str, request: Any) -> None:
-        """Derive a write's identity from the header Idempotency-Key, if there is one.
-
-        The session depends on the whole request, so a key that is used again never makes a different write be
-        skipped. The groups keep each user's sessions apart. Proxies of all releases must derive the same one.
-
-        The tag lets a shard reject such a write.
-        """
-        key = self.header("Idempotency-Key")
-        if key is None:
-            return
-        if not key or has_identity(request):
-            raise invalid("Idempotency-Key must not be empty, and cannot be combined with `identity`")
-        request.ClearField("identity")
-        digest = blake2b(digest_size=len(NO_SESSION), person=b"shardkv http")
-        digest.update(f"{method}\n{key}\n".encode(errors="surrogateescape"))  # Neither has a line break.
-        digest.update(request.SerializeToString(deterministic=True))
-        request.identity.session = digest.digest()
-        request.identity.seq = 1
-        principal = PRINCIPAL.get()
-        scope = principal.tag_scope(key.encode(errors="surrogateescape"))
-        tag = RequestTag.of(scope, 1, 0, request.identity.session)
-        PRINCIPAL.set(replace(principal, idempotency_tag=tag))
-
-    def time_remaining(self) -> float:
-        return max(self._deadline - asyncio.get_running_loop().time(), MIN_SECONDS)
-
-    def invocation_metadata(self) -> tuple[()]:
-        return ()
+    def _backlog_meter(self) -> Callable[[int], None]:
+        return self.connection.set_backlog_bytes
 
     # ---- The response
 

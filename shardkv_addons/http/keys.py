@@ -1,15 +1,15 @@
 """The routes `/v1/kv/KEY`: values as raw bodies, and versions as entity tags (RFC 9110, section 13)."""
 
 import re
+from functools import partial
 
 from aiohttp import web
 
+from shardkv import ANY_VERSION
 from shardkv import shardkv_pb2 as pb
-from shardkv.gateway.dispatch import KeyOperation
 from shardkv.gateway.errors import CallFailed, ErrorCode
-from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.ttl import MAX_TTL_MS
-from shardkv.wire.kv.versions import ABSENT, ANY_VERSION
+from shardkv.wire.kv.versions import ABSENT
 from shardkv_addons.http.connection import response
 from shardkv_addons.http.errors import HttpError, invalid
 from shardkv_addons.http.exchange import Exchange
@@ -50,7 +50,7 @@ async def _put(exchange: Exchange, key: bytes) -> web.StreamResponse:
     version = _required_version(exchange)
     value = await exchange.read_body(await exchange.max_value_bytes())
     if version is None and not ttl_ms and "Idempotency-Key" not in exchange.headers:
-        await _put_without_copies(exchange, key, value)
+        await exchange.call("Put", pb.PutRequest(key=key), partial(exchange.clerk.service.put_value, value))
         return response(204)
     await exchange.reserve_copies(len(value))
     if version is None:
@@ -65,15 +65,6 @@ async def _put(exchange: Exchange, key: bytes) -> web.StreamResponse:
     if not reply.done:
         raise _condition_failed(version)
     return response(204, headers=_etag_of(reply))
-
-
-async def _put_without_copies(exchange: Exchange, key: bytes, value: bytes) -> None:
-    """Pass the value beside the request, because protobuf copies it both into a message and out of it."""
-
-    async def put(request: pb.PutRequest, context: Exchange) -> None:
-        await exchange.clerk.service.write_one(context, KeyOperation(PUT, key, value), request)
-
-    await exchange.call("Put", pb.PutRequest(key=key), put)
 
 
 async def _delete(exchange: Exchange, key: bytes) -> web.StreamResponse:

@@ -8,10 +8,11 @@ Begin with `run.py`.
     cli.py          has the options that the two commands share
     run.py          runs a proxy as a process
     server.py       the base class of both proxies, with the listener
-    tls_files.py    their TLS contexts
     logins.py       verifies logins, and keeps a clerk (`clerk.py`) for each
     shared_calls.py lets concurrent callers share one such check
-    probe.py        asks the cluster whether it accepts a login, or the proxy itself
+    readiness.py    asks the cluster whether it accepts the proxy itself
     audit.py        records logins and denials with the callers' addresses
     monitoring.py   the common metrics, and the port that serves them
+
+`shardctrler/cluster_probe.py` asks the cluster, and `wire/security/proxy_tls.py` has the TLS contexts.
 """

@@ -2,14 +2,12 @@
 
 from math import inf
 
-from shardkv import AsyncShardClerk
-from shardkv.client.internal import ClerkInternals
-from shardkv.shardctrler.queries.shared_map import SharedMap
+from shardkv import Login
+from shardkv.client.internal import SharingClerk
 from shardkv.wire.calls import WRONG_LOGIN
-from shardkv.wire.security.auth import Login
 
 
-class LoginClerk(AsyncShardClerk):
+class LoginClerk(SharingClerk):
     """The clerk of one login, with what `Logins` knows about that login."""
 
     acts_for: Login | None = None  # None stands for the clients without a login.
@@ -23,12 +21,6 @@ class LoginClerk(AsyncShardClerk):
     def verified_user(self) -> str:
         """The user's name. It is empty without a login, and while the name is only a claim."""
         return self.acts_for.name if self.acts_for is not None and self.verified_at > -inf else ""
-
-    def share_map(self, shared: SharedMap) -> None:
-        """Use the proxy's shard map, and start to load it. Call this before the first operation."""
-        core = ClerkInternals(self).clerk_core
-        core.share_map(shared)
-        core.load_map()
 
     def on_denied(self, message: str) -> None:
         """Note a denial. Its message may quote the client, so it can only prompt a check of the login."""

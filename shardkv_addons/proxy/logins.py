@@ -20,16 +20,12 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
+from shardkv import Limits, Login, PermissionDenied, ShardKVError
 from shardkv.client.core.limits import FRESH_SECONDS
-from shardkv.client.errors import PermissionDenied, ShardKVError
-from shardkv.client.internal import ClerkInternals
-from shardkv.shardctrler.queries.shared_map import SharedMap
-from shardkv.wire.kv.frames import Limits
+from shardkv.shardctrler.cluster_probe import ClusterProbe, Verdict
 from shardkv.wire.rpc.interface import Dialer
-from shardkv.wire.security.auth import Login
 from shardkv.wire.util.tasks import cancel
 from shardkv_addons.proxy.clerk import LoginClerk
-from shardkv_addons.proxy.probe import ClusterProbe, Verdict
 from shardkv_addons.proxy.shared_calls import SharedCalls
 
 
@@ -78,14 +74,13 @@ class Logins[C: LoginClerk]:
         create_dialer: Callable[[Login | None], Dialer],
         create_clerk: Callable[[Dialer], C],
         probe: ClusterProbe,
-        shard_map: SharedMap,
         descriptors: int,
     ) -> None:
         """`descriptors` is the number of connections that idle clerks may have together."""
         self._create_dialer = create_dialer
         self._create_clerk = create_clerk
         self._probe = probe
-        self._map = shard_map
+        self._map = probe.shard_map
         self._descriptors = descriptors
         self._loop = asyncio.get_running_loop()
         self._clerks: dict[Login | None, C] = {}
@@ -166,7 +161,7 @@ class Logins[C: LoginClerk]:
                     wait_for_lock.reschedule(None)  # The call has its own timeout.
                     self._limits = await clerk.limits(timeout=remaining)
                     self._limits_learned_at = self._loop.time()
-        ClerkInternals(clerk).clerk_core.limits.assume(self._limits)
+        clerk.assume_limits(self._limits)
 
     # ---- Checking logins
 
@@ -301,7 +296,7 @@ class Logins[C: LoginClerk]:
             for login, clerk in list(self._clerks.items()):
                 if clerk not in self._dialers:
                     continue  # It was removed during the check of another one.
-                clerk.needs_check |= ClerkInternals(clerk).clerk_core.is_map_denied
+                clerk.needs_check |= clerk.is_map_denied
                 if clerk.needs_check:
                     await self._check(login)
 

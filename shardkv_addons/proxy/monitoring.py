@@ -8,8 +8,8 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from shardkv.wire.security.tls import TlsFiles
-from shardkv_addons.proxy.probe import Readiness
+from shardkv.wire.security.proxy_tls import ProxyTlsFiles
+from shardkv_addons.proxy.readiness import Readiness
 from shardkv_ops.observe.exporting.certificates import certificate_metrics
 from shardkv_ops.observe.exporting.http import http_response, serve_http
 
@@ -22,7 +22,7 @@ STOPPING = "this proxy is stopping: use another one"
 class Monitoring(Collector):
     """Reports a proxy's state to Prometheus and to load balancers."""
 
-    def __init__(self, readiness: Readiness, logins: Sized, certificates: TlsFiles | None) -> None:
+    def __init__(self, readiness: Readiness, logins: Sized, certificates: ProxyTlsFiles | None) -> None:
         self._readiness = readiness
         self._logins = logins
         self._certificates = certificates

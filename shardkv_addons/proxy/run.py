@@ -8,16 +8,16 @@ from typing import Any
 
 import uvloop
 
+from shardkv import Tls
 from shardkv.access.audit import AuditLog
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import Audit
-from shardkv.wire.security.tls import Tls
+from shardkv.wire.security.proxy_tls import ProxyTlsFiles
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv_addons.proxy.server import Proxy
-from shardkv_addons.proxy.tls_files import ProxyTlsFiles, describe_user_certificate
 
-ProxyFactory = Callable[[ProxyTlsFiles | None, Audit], Proxy[Any]]
+ProxyFactory = Callable[..., Proxy[Any]]  # It takes the keywords of `Security`.
 
 
 class CannotOpen(Exception):
@@ -42,7 +42,7 @@ def run_proxy(
     if is_plaintext and not is_loopback(host):
         raise CannotOpen(f"--plaintext would expose tokens and data at {host}: use it with --host 127.0.0.1")
     if tls is not None:
-        problem = describe_user_certificate(tls)
+        problem = ProxyTlsFiles.describe_user_certificate(tls)
         if problem:
             raise CannotOpen(problem)
     raise_open_file_limit()
@@ -81,7 +81,7 @@ async def _serve(
         loop.add_signal_handler(signal.SIGHUP, certificates.wake)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
-    proxy = create(certificates, audit)
+    proxy = create(certificates=certificates, audit=audit)
     try:
         await listen(proxy)
         await stopped.wait()

@@ -3,16 +3,13 @@
 import logging
 from collections.abc import Sequence
 from itertools import count
+from typing import Any, ClassVar, Unpack
 from weakref import WeakSet
 
 from shardkv import Login
-from shardkv.wire.rpc.acceptor import Acceptor, Inbound
-from shardkv.wire.rpc.interface import Dialer
-from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
-from shardkv.wire.security.auth import Audit
-from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.rpc.acceptor import Inbound
 from shardkv_addons.proxy.logins import NotVerified
-from shardkv_addons.proxy.server import Proxy
+from shardkv_addons.proxy.server import Proxy, Security
 from shardkv_addons.resp import PREFIX
 from shardkv_addons.resp.clerk import ProxyClerk
 from shardkv_addons.resp.commands.database import KeyPrefix
@@ -29,42 +26,28 @@ IDLE_SECONDS = 7 * 86_400.0
 class RedisProxy(Proxy[ProxyClerk]):
     """Listens for Redis clients, and hosts their sessions (`SessionHost`)."""
 
+    clerk_type = ProxyClerk
+    listener_options: ClassVar[dict[str, Any]] = {
+        "name": "redis",
+        "idle_seconds": IDLE_SECONDS,
+        "hello_seconds": IDLE_SECONDS,  # Pools connect long before their first command, and people type slowly.
+        "head_bytes": 1,
+    }
+
     def __init__(
-        self,
-        controllers: Sequence[str],
-        timeout: float,
-        prefix: str = PREFIX,
-        certificates: TlsFiles | None = None,
-        audit: Audit | None = None,
+        self, controllers: Sequence[str], timeout: float, prefix: str = PREFIX, **security: Unpack[Security]
     ) -> None:
         """`timeout` is in seconds per operation. Every key begins with `prefix`, then the database's number."""
         self._prefix = prefix.encode()
         self._connection_ids = count(1)
         self._connections = WeakSet[Connection]()
-        super().__init__(controllers, timeout, certificates, audit)
+        super().__init__(controllers, timeout, **security)
         self.statistics = Statistics(max_clients=self.max_clients)
-
-    def _create_acceptor(self, unauthenticated: int, clients: int, audit: Audit) -> Acceptor:
-        return Acceptor(
-            "redis",
-            self._create_connection,
-            unauthenticated=unauthenticated,
-            clients=clients,
-            idle_seconds=IDLE_SECONDS,
-            # Pools connect long before their first command, and people type slowly.
-            hello_seconds=IDLE_SECONDS,
-            head_bytes=1,
-            audit=audit,
-            handshakes=PROXY_OPTIONS,
-        )
 
     def _create_connection(self, inbound: Inbound) -> Connection:
         connection = Connection(self, inbound, next(self._connection_ids))
         self._connections.add(connection)
         return connection
-
-    def _create_clerk(self, dialer: Dialer) -> ProxyClerk:
-        return ProxyClerk(self._controllers, self._timeout, dialer=dialer)
 
     async def open(self, host: str, port: int, is_plaintext: bool = False, is_open: bool = False) -> None:
         await super().open(host, port, is_plaintext, is_open)

@@ -19,9 +19,9 @@ from shardkv.wire.calls import CertificateRejected, ConnectionBroken, HandshakeF
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security import client_contexts, reloading
 from shardkv.wire.security.client_contexts import ClientContexts
+from shardkv.wire.security.proxy_tls import ProxyTlsFiles
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
-from shardkv_addons.proxy.tls_files import ProxyTlsFiles
 from shardkv_addons.resp.proxy import RedisProxy
 from tests.helpers.runners import on_a_real_loop
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, new_user, revocation_list, write_files

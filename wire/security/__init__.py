@@ -22,6 +22,7 @@ TLS, from the files to a connection:
     certificate_checks.py       checks that peers would accept the files; `certificate_chains.py` finds the CAs
     tls.py                      the current contexts of a server
     client_contexts.py          the current context of a client
+    proxy_tls.py                those of a proxy, which is both
     fork_safety.py              keeps a `fork()` out of a client's handshakes
     rejected_certificates.py    finds the certificate of a failed handshake, for the audit log
 

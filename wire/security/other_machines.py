@@ -12,7 +12,7 @@ OPEN_VARIABLE = "SHARDKV_NO_ACCESS_CONTROL"
 HOW_TO_OPEN = f"--no-access-control or {OPEN_VARIABLE}=1"
 
 
-def other_machine_denial(address: str, override: str) -> str:
+def other_machine_denial(address: str, override: str = HOW_TO_OPEN) -> str:
     """Why a client at `address` is rejected while access control is off, or "" if it uses loopback.
 
     `override` is the setting that lifts the rule.

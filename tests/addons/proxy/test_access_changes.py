@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.shardctrler.cluster_probe import ClusterProbe, Verdict
 from shardkv.testing import ThrowawayCluster
 from shardkv_addons.http.proxy import HttpProxy
 from shardkv_addons.proxy.logins import OPTIONS, Logins
-from shardkv_addons.proxy.probe import ClusterProbe, Verdict
 from shardkv_addons.resp.proxy import RedisProxy
 from tests.addons.resp.raw_client import encode_commands
 

@@ -10,15 +10,14 @@ import pytest
 from shardkv.access.audit import is_access_probe
 from shardkv.client.errors import PermissionDenied
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient, addresses_request
-from shardkv.shardctrler.queries.shared_map import SharedMap
+from shardkv.shardctrler.cluster_probe import ClusterProbe, Verdict
 from shardkv.wire.calls import WRONG_LOGIN, Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Caller, Login
 from shardkv_addons.proxy.clerk import LoginClerk
 from shardkv_addons.proxy.logins import OPTIONS, Logins, NotVerified
-from shardkv_addons.proxy.probe import ClusterProbe, Readiness, Verdict
+from shardkv_addons.proxy.readiness import Readiness
 from tests.client.one_group import OneGroup
 from tests.doubles import dialer_double
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -50,14 +49,12 @@ class Scene:
     def __init__(self, descriptors):
         self.group, self.calls = OneGroup(), Counter()
         self.open, self.silent, self.invalid = set(), set(), {""}
-        shard_map = SharedMap()
-        probe = ClusterProbe(ControllerAddresses([CONTROLLER]), shard_map)
+        probe = ClusterProbe([CONTROLLER])
         self.readiness = Readiness(probe, lambda: UserDialer(self, None))
         self.logins = Logins(
             lambda login: UserDialer(self, login),
             lambda dialer: LoginClerk([CONTROLLER], dialer=dialer),
             probe,
-            shard_map,
             descriptors,
         )
 
@@ -245,10 +242,10 @@ async def test_a_probe_leaves_a_controller_that_is_cut_off_from_its_leader():
     async def call(address, *_):
         return ok_reply(b"") if address == CONTROLLER else reject(Code.DENIED, WRONG_LOGIN)
 
-    dialer, shard_map = dialer_double(call), SharedMap()
-    probe = ClusterProbe(ControllerAddresses(["stale:1", CONTROLLER]), shard_map)
+    dialer = dialer_double(call)
+    probe = ClusterProbe(["stale:1", CONTROLLER])
     await probe.ask(dialer)
-    shard_map.source = ControllerClient([CONTROLLER], dialer, Random(0))
+    probe.shard_map.source = ControllerClient([CONTROLLER], dialer, Random(0))
     assert await probe.ask(dialer) is Verdict.ACCEPTED
 
 

@@ -17,9 +17,9 @@ import uvloop
 from click.testing import CliRunner
 
 from shardkv.testing import SHARDKV, ThrowawayCluster
+from shardkv.wire.security.proxy_tls import ProxyTlsFiles
 from shardkv.wire.security.tls import Tls
 from shardkv_addons.http.proxy import HttpProxy
-from shardkv_addons.proxy.tls_files import ProxyTlsFiles
 from shardkv_addons.resp.proxy import RedisProxy
 from shardkv_ops.cli.main import main
 from shardkv_ops.local.ports import free_port_base

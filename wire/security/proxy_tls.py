@@ -12,12 +12,6 @@ from shardkv.wire.security.tls import Tls, TlsFiles
 TLS_1_2_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 
 
-def describe_user_certificate(tls: Tls) -> str:
-    """Why the proxy must not use this certificate, or "" if it names no user. Raises BadCertificate."""
-    problem = Holder.redis_proxy().identity_problem(tls.shown())
-    return f"{tls.cert} {problem}" if problem else ""
-
-
 class ProxyTlsFiles(TlsFiles):
     """Besides polling its files like a server, the proxy checks them for each new connection like a clerk.
 
@@ -28,6 +22,12 @@ class ProxyTlsFiles(TlsFiles):
 
     def __init__(self, tls: Tls) -> None:
         super().__init__(tls, holder=Holder.redis_proxy())
+
+    @staticmethod
+    def describe_user_certificate(tls: Tls) -> str:
+        """Why the proxy must not use this certificate, or "" if it names no user. Raises BadCertificate."""
+        problem = Holder.redis_proxy().identity_problem(tls.shown())
+        return f"{tls.cert} {problem}" if problem else ""
 
     def browsers(self) -> ssl.SSLContext:
         """The context for the proxy's clients. It allows TLS 1.2, because many load balancers offer no more."""

@@ -1,4 +1,4 @@
-"""A put on condition that its key exists (`If-Match: *`), as a compare-and-swap loop on the key's version.
+"""A put on condition that its key exists (HTTP's `If-Match: *`), as a compare-and-swap loop on its version.
 
 The groups have no such operation. With an identity, the writes of the loop have consecutive numbers, and only
 their results decide how it goes on. The groups record those results. So every repetition, at any proxy, takes
