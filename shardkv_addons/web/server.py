@@ -31,11 +31,11 @@ from shardkv.wire.security.secret_rotation import RETRY_SECONDS
 from shardkv.wire.util.host_header import is_our_host
 from shardkv.wire.util.steps import Steps, run_in_steps
 from shardkv_addons.web.assets import bundle
-from shardkv_addons.web.document import encode_steps, filter_steps, key_text, page_steps, shard_rows
-from shardkv_addons.web.history import History, HistoryOptions
 from shardkv_ops.observe.collecting.controller_view import ShardCounters
 from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.exporting.log_output import TracebackToWarning
+from shardkv_ops.observe.live.document import encode_steps, filter_steps, key_text, page_steps, shard_rows
+from shardkv_ops.observe.live.history import History, HistoryOptions
 
 log = logging.getLogger("shardkv.web.server")
 

@@ -8,6 +8,7 @@ Begin with `collecting/overview.py`, and then read `diagnosing/diagnosis.py`. Th
     symptoms/       the problems that the statuses of one process or one group show
     collecting/     requests the statuses, and builds the overview
     diagnosing/     the problems of the whole cluster, and what to do about them
+    live/           the overview and the diagnosis as JSON, for the web page
     exporting/      a process's own metrics, health checks and log
 
 A new status field is declared in `wire/status.py`. The alerts and the dashboard are in `deploy/`.

@@ -32,12 +32,12 @@ from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import NodeReport
 from shardkv_addons.web import server
 from shardkv_addons.web.assets import bundle
-from shardkv_addons.web.document import page_json
-from shardkv_addons.web.history import Point
 from shardkv_addons.web.server import MAX_CONNECTIONS, heat_routes
 from shardkv_ops.observe.collecting.group_load import LoadTracker
 from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.diagnosing.diagnosis import problems
+from shardkv_ops.observe.live.document import page_json
+from shardkv_ops.observe.live.history import Point
 from tests.addons.web.browser import in_a_browser, open_browser, text_of
 from tests.helpers.waiting import until
 from tests.ops.observe.large_cluster import LargeCluster

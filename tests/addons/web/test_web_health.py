@@ -15,13 +15,13 @@ from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import NodeReport
 from shardkv_addons.web import server
 from shardkv_addons.web.assets import bundle
-from shardkv_addons.web.document import page_json
-from shardkv_addons.web.history import History, HistoryOptions
 from shardkv_ops.observe.collecting.group_load import LoadTracker
 from shardkv_ops.observe.collecting.overview import Overview, fetch_overview
 from shardkv_ops.observe.diagnosing.node_summary import node_rows
 from shardkv_ops.observe.diagnosing.verdict import is_map_known
 from shardkv_ops.observe.exporting.metrics import problem_metrics
+from shardkv_ops.observe.live.document import page_json
+from shardkv_ops.observe.live.history import History, HistoryOptions
 from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
 from tests.helpers.runners import on_a_real_loop
 from tests.ops.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of

@@ -12,13 +12,13 @@ from shardkv.wire.calls import BRIEF
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import BalancerStatus, ShardStatus
 from shardkv.wire.util.steps import ITEMS_PER_STEP, run_at_once
-from shardkv_addons.web.document import encode_steps, page_json
-from shardkv_addons.web.history import History, HistoryOptions
 from shardkv_addons.web.server import Page
 from shardkv_ops.cli.operate.status_table import _shards_cell, _size_cell
 from shardkv_ops.observe.collecting.group_load import LoadTracker
 from shardkv_ops.observe.diagnosing.diagnosis import headline, notes, problems
 from shardkv_ops.observe.diagnosing.verdict import health_json
+from shardkv_ops.observe.live.document import encode_steps, page_json
+from shardkv_ops.observe.live.history import History, HistoryOptions
 from tests.ops.observe.large_cluster import LargeCluster
 from tests.ops.observe.user_views import filter_for_user
 from tests.sim import loop

@@ -8,10 +8,10 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler import server
 from shardkv.wire.status import ShardStatus
-from shardkv_addons.web.document import page_json
 from shardkv_ops.observe.collecting.double_owners import APPLY_SECONDS, add_double_owners
 from shardkv_ops.observe.diagnosing.diagnosis import problems
 from shardkv_ops.observe.exporting.metrics import problem_metrics
+from shardkv_ops.observe.live.document import page_json
 from tests.check.procedures import Procedure
 from tests.gateway.grpc_world import FrontEnd, service_at
 from tests.ops.observe.large_cluster import LargeCluster

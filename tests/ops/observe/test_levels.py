@@ -9,10 +9,10 @@ from shardkv.shardctrler.features import LEVEL as CONTROLLER_LEVEL
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.status import ReplicaStatus
-from shardkv_addons.web.document import page_json
 from shardkv_ops.observe.collecting.backup_times import KNOWS_LEVEL, BackupTimes
 from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.diagnosing.levels import PROBATION_SECONDS, assess_rise, describe_levels
+from shardkv_ops.observe.live.document import page_json
 
 OLD_ARCHIVER = {"archive_period": 1000}
 NEW_ARCHIVER = OLD_ARCHIVER | {KNOWS_LEVEL: LEVEL}

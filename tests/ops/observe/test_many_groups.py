@@ -9,7 +9,6 @@ from rich.console import Console
 
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv_addons.backup.creation.confirmation import Confirmation, describe_unconfirmed
-from shardkv_addons.web.document import page_json
 from shardkv_ops.cli.operate import status
 from shardkv_ops.cli.operate.top import Screen
 from shardkv_ops.cli.shard_map import query
@@ -17,6 +16,7 @@ from shardkv_ops.observe.collecting.fan_out import BURST_CALLS, FanOut
 from shardkv_ops.observe.diagnosing.diagnosis import problems, status_json
 from shardkv_ops.observe.diagnosing.folding import fold_lines, fold_problems
 from shardkv_ops.observe.diagnosing.recovery_advice import recovery_problems
+from shardkv_ops.observe.live.document import page_json
 from shardkv_ops.observe.symptoms.phrases import Phrase
 from tests.ops.observe.large_cluster import LargeCluster
 from tests.sim import loop

@@ -8,12 +8,12 @@ import pytest
 
 from shardkv.raft.protocol.waits import RoundTrips, StandingWait, Wait
 from shardkv.shardctrler.shard_map import Config
-from shardkv_addons.web.document import page_json
 from shardkv_ops.admin.errors import Failed
 from shardkv_ops.admin.local import startup
 from shardkv_ops.observe.collecting.overview import format_role
 from shardkv_ops.observe.diagnosing.diagnosis import notes, problems
 from shardkv_ops.observe.exporting.metrics import replica_metrics
+from shardkv_ops.observe.live.document import page_json
 from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv_ops.observe.symptoms.slow_parts import SLOW_KINDS, slow_notes, slow_problems
 from tests.ops.observe.statuses import parsed

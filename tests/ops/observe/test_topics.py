@@ -6,11 +6,11 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.wire.calls import HandshakeFailed, Reason, Rejection
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import host_of
-from shardkv_addons.web.document import page_json
 from shardkv_ops.observe.diagnosing.diagnosis import notes, problems
 from shardkv_ops.observe.diagnosing.folding import fold_lines, fold_problems
 from shardkv_ops.observe.diagnosing.migrations import describe_migrations
 from shardkv_ops.observe.diagnosing.node_summary import node_problems
+from shardkv_ops.observe.live.document import page_json
 from shardkv_ops.observe.symptoms import replica_problems
 from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
 from tests.ops.observe.repeated_faults import FAULTS, FaultyCluster

@@ -1,7 +1,7 @@
 """What the web page shows to a user with prefixes."""
 
 from shardkv.wire.util.steps import run_at_once
-from shardkv_addons.web.document import filter_steps
+from shardkv_ops.observe.live.document import filter_steps
 
 
 def filter_for_user(overview, loads, visibility):

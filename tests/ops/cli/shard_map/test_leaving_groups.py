@@ -18,8 +18,8 @@ from shardkv.shardctrler.server import OPTIONS
 from shardkv.shardctrler.shard_map import Group
 from shardkv.wire.calls import ok_reply
 from shardkv_addons.backup.creation.create import Backup
-from shardkv_addons.web.document import page_json
 from shardkv_ops.observe.collecting.overview import fetch_overview
+from shardkv_ops.observe.live.document import page_json
 from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
 from shardkv_ops.process.cluster_wide.process_list import list_departed
 from shardkv_ops.process.cluster_wide.secret_renewal import RotationFailed, _all_process_addresses

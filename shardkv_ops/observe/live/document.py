@@ -14,7 +14,6 @@ from shardkv.shardctrler.shard_map import Config, Gid, Shard
 from shardkv.wire.status import ReadSnapshots, ReplicaStatus, ShardStatus, Statuses
 from shardkv.wire.util.document import Json
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, run_at_once
-from shardkv_addons.web.history import HistoryOptions, Point, visible_rate
 from shardkv_ops.observe.collecting.controller_view import ShardCounters, group_counters
 from shardkv_ops.observe.collecting.group_load import Load
 from shardkv_ops.observe.collecting.node_reports import NodeReports, report_rows
@@ -25,6 +24,7 @@ from shardkv_ops.observe.diagnosing.levels import describe_levels
 from shardkv_ops.observe.diagnosing.migrations import PHASES
 from shardkv_ops.observe.diagnosing.node_summary import node_notes, node_rows
 from shardkv_ops.observe.diagnosing.verdict import health_steps, is_map_known, problems_json
+from shardkv_ops.observe.live.history import HistoryOptions, Point, visible_rate
 from shardkv_ops.observe.symptoms.backup_problems import backup_age_seconds
 from shardkv_ops.observe.symptoms.replica_problems import Problem
 from shardkv_ops.observe.symptoms.slow_parts import slow_notes
