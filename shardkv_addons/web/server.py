@@ -1,9 +1,8 @@
 """The HTTP server of the read-only web page and its JSON data, on a separate port (`--web`).
 
-The data is cached, so the cluster gets at most two rounds of status requests per second, however many browsers
-show the page. With access control, the browser must send a user name and a token (HTTP Basic authentication,
-any role). With TLS, the page uses HTTPS, but browsers need no certificate. Without access control, browsers on
-other machines are rejected (`other_machines.py`), unless an operator allows them (`--web-open`).
+With access control, the browser must send a user name and a token (HTTP Basic authentication, any role). With
+TLS, the page uses HTTPS, but browsers need no certificate. Without access control, browsers on other machines
+are rejected (`other_machines.py`), unless an operator allows them (`--web-open`).
 
 Cross-site requests and DNS rebinding are rejected.
 """
@@ -12,40 +11,22 @@ import asyncio
 import base64
 import logging
 import ssl
-from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
+from shardkv import Login
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
-from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
-from shardkv.wire.security.secret_rotation import RETRY_SECONDS
+from shardkv.wire.security.auth import Audit, AuthState, UnvalidatedLogin
 from shardkv.wire.util.host_header import is_our_host
-from shardkv.wire.util.steps import Steps, run_in_steps
 from shardkv_addons.web.assets import bundle
-from shardkv_ops.observe.collecting.controller_view import ShardCounters
-from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.exporting.log_output import TracebackToWarning
-from shardkv_ops.observe.live.document import encode_steps, filter_steps, key_text, page_steps, shard_rows
-from shardkv_ops.observe.live.history import History, HistoryOptions
+from shardkv_ops.observe.live.view import HeatView, LiveView, NoView
 
-log = logging.getLogger("shardkv.web.server")
-
-# An overview is cached for this long.
-CACHE_SECONDS = 0.5
-# That time suits this many replicas or listed shards. With more, it grows in proportion, as the cost does.
-CACHE_REPLICAS, CACHE_SHARDS = 50, 2000
-# A rejected login is retried for this long, because it may only need a new connection.
-LOGIN_RETRY_SECONDS = 3.0
-HISTORY = HistoryOptions()
 # These limits keep browsers from using up the process's file descriptors.
 MAX_CONNECTIONS = 64
 IDLE_SECONDS = 60.0
@@ -57,56 +38,26 @@ SECURITY_HEADERS = {
     "Cache-Control": "no-store",
 }
 
-# The argument says whether the overview needs the sizes of the shards.
-FetchOverview = Callable[[bool], Awaitable[Overview]]
 # This takes a login and an address, and returns the reason to reject them, or "". It may raise UsersNotLoaded.
 Authorize = Callable[[Login | None, str], Awaitable[str]]
 
 
-@dataclass
-class _Sample:
-    """An overview, and the page's JSON for each visibility that has requested it."""
-
-    overview: Overview
-    taken_at: float
-    counters: ShardCounters | None = None
-    bodies: dict[KeyVisibility, bytes] = field(default_factory=dict)
-
-    def is_expired(self, now: float) -> bool:
-        replicas = self.overview.replica_count
-        shards = len(self.overview.config.by_id) if self.counters else 0
-        return now - self.taken_at >= CACHE_SECONDS * max(1, replicas / CACHE_REPLICAS, shards / CACHE_SHARDS)
-
-
 class Page:
-    """The request handlers of the web page, with their authorization and cache."""
+    """The request handlers of the web page, with their authorization."""
 
     def __init__(
         self,
-        cluster: str,
-        fetch_overview: FetchOverview,
+        view: LiveView,
         authorize: Authorize,
         host_names: Collection[str] = (),
         check_address: Callable[[str], str] = lambda address: "",
-        heat: FetchHeat | None = None,
-        visibility_of: Callable[[Login | None], KeyVisibility] = lambda login: ALL_KEYS,
-        fetch_counters: Callable[[Overview], Awaitable[ShardCounters]] | None = None,
+        heat: HeatView | None = None,
     ) -> None:
         """`host_names` are accepted in the Host header, in addition to IP addresses and localhost.
-        `check_address` returns the reason to reject a client address, or "". `fetch_counters` gets the shards
-        that a brief overview omits.
+        `check_address` returns the reason to reject a client address, or "".
         """
-        self._cluster, self._fetch_overview, self._authorize = cluster, fetch_overview, authorize
+        self.view, self._heat, self._authorize = view, heat, authorize
         self._host_names, self._check_address = frozenset(host_names), check_address
-        self._heat = heat
-        self._visibility_of = visibility_of  # This returns the keys that a user may see.
-        self._history = History(HISTORY)
-        self._fetch_counters = fetch_counters
-        self._latest: _Sample | None = None
-        self._with_counters: _Sample | None = None  # Only a cluster with many shards needs this second sample.
-        self._fetch_lock = asyncio.Lock()
-        # The key is `with_shards`. A summary does not wait while all shards are being listed.
-        self._route_locks = {False: asyncio.Lock(), True: asyncio.Lock()}
         self.inbounds: dict[Any, Inbound] = {}  # The inbound connections, by aiohttp's protocol object.
         self._html = bundle("page.html")
 
@@ -116,7 +67,7 @@ class Page:
         application.router.add_get("/api/cluster", partial(self._serve_data, True))
         application.router.add_get("/api/summary", partial(self._serve_data, False))
         if self._heat is not None:
-            application.router.add_routes(heat_routes(self._heat, self._visibility))
+            application.router.add_routes(heat_routes(self._heat))
         return application
 
     @property
@@ -165,85 +116,11 @@ class Page:
         return web.Response(body=self._html, content_type="text/html", charset="utf-8")
 
     async def _serve_data(self, with_shards: bool, request: Any) -> Any:
-        # Look this up before waiting, so that a user who is removed meanwhile does not see more.
-        visibility = self._visibility(request)
-        async with self._route_locks[with_shards]:  # Requests that arrive meanwhile share the result.
-            try:
-                sample = await (self._sample_with_shards() if with_shards else self._sample())
-            except (ControllerUnavailable, AccessDenied) as error:
-                return web.json_response({"error": str(error)}, status=503)
-            if visibility not in sample.bodies:
-                sample.bodies[visibility] = await run_in_steps(self._encode(sample, visibility))
-        status = 503 if sample.overview.failure else 200
-        return web.Response(body=sample.bodies[visibility], status=status, content_type="application/json")
-
-    async def _sample(self) -> _Sample:
-        """The cached sample, or a new one. Raises ControllerUnavailable, AccessDenied."""
-        clock = asyncio.get_running_loop().time
-        async with self._fetch_lock:
-            if self._latest is None or self._latest.is_expired(clock()):
-                self._latest = _Sample(await self._fetch_with_retry(), clock())
-                await run_in_steps(self._history.record_steps(self._latest.overview, clock()))
-            return self._latest
-
-    async def _sample_with_shards(self) -> _Sample:
-        """Like `_sample`, but adds the counters of all shards if the overview lacks them."""
-        clock = asyncio.get_running_loop().time
-        if self._with_counters is None or self._with_counters.is_expired(clock()):
-            self._with_counters = None
-            sample = await self._sample()
-            if not sample.overview.is_brief or self._fetch_counters is None or sample.overview.failure:
-                return sample
-            counters = await self._fetch_counters(sample.overview)
-            self._with_counters = _Sample(sample.overview, clock(), counters)
-        return self._with_counters
-
-    def _encode(self, sample: _Sample, visibility: KeyVisibility) -> Steps[bytes]:
-        loads = yield from self._history.load_steps(sample.overview)
-        overview, loads = yield from filter_steps(sample.overview, loads, visibility)
-        history = self._history.points(visibility)
-        document = yield from page_steps(self._cluster, overview, sample.taken_at, loads, history, visibility)
-        if sample.counters is not None:
-            document["shards"] = shard_rows(overview.config, sample.counters, document["moves"], visibility)
-        if overview.failure:
-            document["error"] = str(overview.failure)
-        return (yield from encode_steps(document))
-
-    def _visibility(self, request: Any) -> KeyVisibility:
-        return self._visibility_of(_login_of(request))
-
-    async def _fetch_with_retry(self) -> Overview:
-        """Fetch an overview, retrying a rejected login briefly. Raises ControllerUnavailable, AccessDenied."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + LOGIN_RETRY_SECONDS
-        while True:
-            try:
-                return await self._fetch_overview(True)
-            except AccessDenied:
-                # After a rotation of the cluster secret, old connections are rejected until they are replaced.
-                if loop.time() >= deadline:
-                    raise
-            await asyncio.sleep(RETRY_SECONDS)
-
-    async def sample_forever(self) -> None:
-        """Record the load while no browser does, so that the charts have a history when the page opens."""
-        loop = asyncio.get_running_loop()
-        while True:
-            delay = self._history.seconds_until_sample(loop.time())
-            if delay > 0:
-                await asyncio.sleep(delay)
-                continue
-            try:
-                async with self._fetch_lock:
-                    self._latest = self._with_counters = None  # No browser needs them, and they may be large.
-                    overview = await self._fetch_overview(False)
-                    await run_in_steps(self._history.record_steps(overview, loop.time()))
-                continue
-            except (ControllerUnavailable, AccessDenied) as error:
-                log.debug("the history of the web page has a gap: %s", error)
-            except Exception:
-                log.exception("cannot sample the load for the web page")
-            await asyncio.sleep(HISTORY.idle_interval_seconds)
+        try:
+            body, is_outage = await self.view.encode(_login_of(request), with_shards)
+        except NoView as error:
+            return web.json_response({"error": str(error)}, status=503)
+        return web.Response(body=body, status=503 if is_outage else 200, content_type="application/json")
 
 
 def _error_response(request: Any, status: int, reason: str) -> Any:
@@ -302,7 +179,7 @@ async def open_page(
     except BaseException:
         await runner.cleanup()
         raise
-    sampling = asyncio.create_task(page.sample_forever())
+    sampling = asyncio.create_task(page.view.sample_forever())
 
     async def stop() -> None:
         sampling.cancel()
@@ -345,53 +222,19 @@ class _BrowserProtocol(asyncio.Protocol):
 # ---- The heat map of load by key range and time
 
 
-FetchHeat = Callable[[], Awaitable[pb.HeatReply]]
-HEAT_CACHE_SECONDS = 1.0  # The heat map is cached for this long, however many browsers show it.
-
-
-def heat_routes(
-    fetch_heat: FetchHeat, visibility_of: Callable[[Any], KeyVisibility] = lambda request: ALL_KEYS
-) -> list[Any]:
-    """The routes of the heat map. `visibility_of` returns what the sender of a request may see."""
+def heat_routes(heat: HeatView) -> list[Any]:
     page = bundle("heat.html")
 
     async def show(request: Any) -> Any:
         return web.Response(body=page, content_type="text/html", charset="utf-8")
 
-    lock = asyncio.Lock()  # Requests that arrive during a fetch share its result.
-    cached = pb.HeatReply()
-    cached_at = float("-inf")
-
     async def data(request: Any) -> Any:
-        nonlocal cached, cached_at
-        loop = asyncio.get_running_loop()
-        visibility = visibility_of(request)
-        async with lock:
-            if loop.time() - cached_at >= HEAT_CACHE_SECONDS:
-                try:
-                    cached = await fetch_heat()
-                except (ControllerUnavailable, AccessDenied, BadQuery) as error:
-                    return web.json_response({"error": str(error)}, status=503)
-                cached_at = loop.time()
-        return web.json_response(heat_json(cached, visibility))
+        try:
+            return web.json_response(await heat.document(_login_of(request)))
+        except NoView as error:
+            return web.json_response({"error": str(error)}, status=503)
 
     return [web.get("/heat", show), web.get("/api/heat", data)]
-
-
-def heat_json(heat: pb.HeatReply, visibility: KeyVisibility = ALL_KEYS) -> dict[str, Any]:
-    """Build the JSON document of the heat map, reduced to what a user may see."""
-    rows, works = visibility.redact_heat(heat.rows, [column.work for column in heat.columns], heat.public_rows)
-    return {
-        "rows": list(map(key_text, rows)),
-        "columns": [
-            {
-                "at_ms": column.at_ms,
-                "work": [round(item, 1) for item in work],
-                "unknown_rows": sorted({bisect_right(rows, heat.rows[row]) - 1 for row in column.unknown_rows}),
-            }
-            for column, work in zip(heat.columns, works, strict=True)
-        ],
-    }
 
 
 # ---- Protection against DNS rebinding and cross-site requests

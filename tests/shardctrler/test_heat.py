@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,8 +25,9 @@ from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Shard
-from shardkv_addons.web.server import heat_json, heat_routes
+from shardkv_addons.web.server import heat_routes
 from shardkv_ops.cli.shard_map.heat import downsample
+from shardkv_ops.observe.live.view import HeatView, heat_json
 from tests.helpers.runners import on_a_real_loop
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
@@ -317,8 +319,9 @@ async def test_many_browsers_share_one_request_to_the_controllers_and_see_its_re
             raise AccessDenied("no")
         return pb.HeatReply(rows=[b""])
 
-    data: Any = heat_routes(ask)[1].handler
-    answers = await asyncio.gather(*(data(None) for _ in range(20)))
+    request = make_mocked_request("GET", "/api/heat")
+    data: Any = heat_routes(HeatView(ask))[1].handler
+    answers = await asyncio.gather(*(data(request) for _ in range(20)))
     assert asked == [1] and {answer.status for answer in answers} == {200}
     refused[0] = True
-    assert (await heat_routes(ask)[1].handler(None)).status == 503
+    assert (await heat_routes(HeatView(ask))[1].handler(request)).status == 503

@@ -34,6 +34,7 @@ from shardkv_ops.observe.collecting.controller_view import ControllerView
 from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.exporting.http import serve_http
 from shardkv_ops.observe.exporting.metrics import Metrics, MetricsServer
+from shardkv_ops.observe.live.view import HeatView, LiveView
 from shardkv_ops.process.child import HANDOFF_VARIABLE
 from shardkv_ops.process.directory.identity import RENUMBERING_ADVICE, CannotStart
 from shardkv_ops.process.options import ProcessOptions
@@ -145,16 +146,9 @@ class Listeners:
             *options.web_names,
             *(split_address(at)[0] for at in (options.web, options.address)),
         }
-        page = web.Page(
-            options.cluster,
-            fetch,
-            authorizer.page_rejection,
-            names,
-            denial_for,
-            lambda: client.heat(HEAT_SECONDS),
-            authorizer.page_visibility,
-            view.shard_counters,
-        )
+        live = LiveView(options.cluster, fetch, authorizer.page_visibility, view.shard_counters)
+        heat = HeatView(lambda: client.heat(HEAT_SECONDS), authorizer.page_visibility)
+        page = web.Page(live, authorizer.page_rejection, names, denial_for, heat)
         try:
             stop = await web.open_page(page, host, port, context, self._descriptors.pages, self._audit)
         except OSError as error:

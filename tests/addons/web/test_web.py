@@ -38,6 +38,7 @@ from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.diagnosing.diagnosis import problems
 from shardkv_ops.observe.live.document import page_json
 from shardkv_ops.observe.live.history import Point
+from shardkv_ops.observe.live.view import HeatView
 from tests.addons.web.browser import in_a_browser, open_browser, text_of
 from tests.helpers.waiting import until
 from tests.ops.observe.large_cluster import LargeCluster
@@ -317,7 +318,7 @@ def page_of_heat(heat: HeatMap, shards: list[Shard]) -> Iterator[str]:
 
     async def begin() -> tuple[web.AppRunner, int]:
         app = web.Application()
-        app.add_routes(heat_routes(ask))
+        app.add_routes(heat_routes(HeatView(ask)))
         runner = web.AppRunner(app)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", 0).start()

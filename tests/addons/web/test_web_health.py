@@ -20,8 +20,10 @@ from shardkv_ops.observe.collecting.overview import Overview, fetch_overview
 from shardkv_ops.observe.diagnosing.node_summary import node_rows
 from shardkv_ops.observe.diagnosing.verdict import is_map_known
 from shardkv_ops.observe.exporting.metrics import problem_metrics
+from shardkv_ops.observe.live import view
 from shardkv_ops.observe.live.document import page_json
 from shardkv_ops.observe.live.history import History, HistoryOptions
+from shardkv_ops.observe.live.view import LiveView
 from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
 from tests.helpers.runners import on_a_real_loop
 from tests.ops.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of
@@ -138,7 +140,7 @@ def test_a_shard_has_the_reads_of_all_replicas_and_the_figures_of_the_group_that
 
 
 def test_the_first_request_gets_the_history_from_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "HISTORY", HistoryOptions(300.0, 0.001, 0.002))
+    monkeypatch.setattr(view, "HISTORY", HistoryOptions(300.0, 0.001, 0.002))
     sizes_requested, sampled = list[bool](), asyncio.Event()
 
     async def fetch(with_sizes: bool) -> Overview:
@@ -153,8 +155,8 @@ def test_the_first_request_gets_the_history_from_before_it(monkeypatch: pytest.M
         return ""
 
     async def open_later() -> Any:
-        page = server.Page("name", fetch, admit)
-        sampling = asyncio.create_task(page.sample_forever())
+        page = server.Page(LiveView("name", fetch), admit)
+        sampling = asyncio.create_task(page.view.sample_forever())
         await sampled.wait()
         sampling.cancel()
         assert not any(sizes_requested), "no shard is measured while the page is closed"
@@ -175,8 +177,8 @@ def test_no_rate_is_averaged_over_a_long_gap(gap, rate):
 
 @pytest.mark.parametrize(("survivor", "rate"), [(FOLLOWER, None), (leader({2: {"writes": 500}}), 0)])
 def test_an_outage_has_current_rates_the_nodes_and_no_invented_shard(monkeypatch, survivor, rate):
-    monkeypatch.setattr(server, "HISTORY", HistoryOptions(min_interval_seconds=0.0))
-    monkeypatch.setattr(server, "CACHE_SECONDS", 0.0)
+    monkeypatch.setattr(view, "HISTORY", HistoryOptions(min_interval_seconds=0.0))
+    monkeypatch.setattr(view, "CACHE_SECONDS", 0.0)
     outage = overview_of(Config(), {"c:1": FOLLOWER}, {2: {"b:1": survivor}})
     outage.failure = ControllerUnavailable("no leader")
     outage.reports = {"m:1": None, "n:1": NodeReport(address="n:1", is_member=True)}
@@ -189,7 +191,7 @@ def test_an_outage_has_current_rates_the_nodes_and_no_invented_shard(monkeypatch
         return ""
 
     async def poll():
-        async with TestClient(TestServer(server.Page("name", fetch, admit).application())) as browser:
+        async with TestClient(TestServer(server.Page(LiveView("name", fetch), admit).application())) as browser:
             return [await (await browser.get("/api/cluster")).json() for _ in range(3)]
 
     _, before, during = asyncio.run(poll())
@@ -228,7 +230,7 @@ async def test_an_open_port_samples_the_load_without_a_browser_until_it_is_close
     async def admit(login: object, address: str) -> str:
         return ""
 
-    stop = await server.open_page(server.Page("name", fetch, admit), "127.0.0.1", 0, None)
+    stop = await server.open_page(server.Page(LiveView("name", fetch), admit), "127.0.0.1", 0, None)
     try:
         await asyncio.wait_for(sampled.wait(), 60)
     finally:

@@ -16,10 +16,10 @@ from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import BalancerStatus
 from shardkv.wire.util.key_text import unescape_key
 from shardkv_addons.web.assets import bundle
-from shardkv_addons.web.server import heat_json
 from shardkv_ops.observe.collecting.group_load import Load, LoadTracker
 from shardkv_ops.observe.live.document import page_json
 from shardkv_ops.observe.live.history import Point
+from shardkv_ops.observe.live.view import heat_json
 from tests.addons.web.browser import in_a_browser, open_browser, shard_table, text_of
 from tests.helpers.waiting import until
 from tests.ops.observe.large_cluster import LargeCluster

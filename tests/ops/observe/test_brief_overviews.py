@@ -19,6 +19,7 @@ from shardkv_ops.observe.diagnosing.diagnosis import headline, notes, problems
 from shardkv_ops.observe.diagnosing.verdict import health_json
 from shardkv_ops.observe.live.document import encode_steps, page_json
 from shardkv_ops.observe.live.history import History, HistoryOptions
+from shardkv_ops.observe.live.view import LiveView
 from tests.ops.observe.large_cluster import LargeCluster
 from tests.ops.observe.user_views import filter_for_user
 from tests.sim import loop
@@ -138,9 +139,7 @@ async def test_replies_that_arrive_together_are_parsed_in_separate_loop_iteratio
 
 def browser_of(cluster, visibility=ALL_KEYS):
     view = cluster.view()
-    page = Page(
-        "name", view.overview, None, visibility_of=lambda _: visibility, fetch_counters=view.shard_counters
-    )
+    page = Page(LiveView("name", view.overview, lambda _: visibility, view.shard_counters), None)
     router = page.application().router
 
     async def get(path):
@@ -179,8 +178,8 @@ async def test_the_reads_of_a_shard_are_unknown_if_a_replica_stops_replying_afte
 @pytest.mark.parametrize(("path", "seconds"), [("/api/summary", 1.5), ("/api/cluster", 5.0)])
 @in_virtual_time
 async def test_a_costly_document_is_cached_for_longer(monkeypatch, path, seconds):
-    monkeypatch.setattr("shardkv_addons.web.server.CACHE_REPLICAS", 3)
-    monkeypatch.setattr("shardkv_addons.web.server.CACHE_SHARDS", 3)
+    monkeypatch.setattr("shardkv_ops.observe.live.view.CACHE_REPLICAS", 3)
+    monkeypatch.setattr("shardkv_ops.observe.live.view.CACHE_SHARDS", 3)
 
     get = browser_of(LargeCluster(3, 30))
     first = await get(path)
