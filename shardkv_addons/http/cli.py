@@ -2,20 +2,19 @@
 
 from functools import partial
 from importlib.util import find_spec
+from typing import Any
 
 import click
 
 from shardkv.wire.util.address import HTTP_PORT
 from shardkv.wire.util.extras import install_advice
-from shardkv_addons.proxy.cli import announce_proxy, proxy_address_options, rotate_proxy_log
-from shardkv_ops.admin.errors import Failed, convert_errors
+from shardkv_addons.proxy.cli import proxy_address_options, serve_proxy
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.cli.interface import Invocation, server_command
 from shardkv_ops.cli.shared.common import (
     PrintableText,
     Seconds,
-    handle_errors,
-    output_option,
 )
-from shardkv_ops.cli.shared.options import find_controllers, find_tls, tls_options
 
 
 @click.command()
@@ -35,20 +34,8 @@ from shardkv_ops.cli.shared.options import find_controllers, find_tls, tls_optio
     show_default=True,
     help="Timeout in seconds of each request that has no header Connect-Timeout-Ms.",
 )
-@tls_options
-@output_option
-@handle_errors
-def http(
-    port: int,
-    host: str,
-    controllers: str | None,
-    plaintext: bool,
-    no_access_control: bool,
-    metrics: str | None,
-    host_names: tuple[str, ...],
-    timeout: float,
-    output: str,
-) -> None:
+@server_command
+def http(invocation: Invocation, host_names: tuple[str, ...], **options: Any) -> None:
     """Run the HTTP proxy, so that HTTP clients can use the cluster.
 
     It serves keys at /v1/kv/KEY, and every method of the gRPC service KV by the Connect protocol. The routes
@@ -61,20 +48,5 @@ def http(
     if find_spec("aiohttp") is None:
         raise Failed(f"the HTTP proxy needs the package aiohttp: {install_advice('web')}")
     from shardkv_addons.http.proxy import HttpProxy
-    from shardkv_addons.proxy.run import CannotOpen, run_proxy
 
-    rotate_proxy_log()
-    tls = find_tls()
-    create = partial(HttpProxy, find_controllers(controllers), timeout, (host, *host_names))
-    announce = partial(announce_proxy, "HTTP", host, tls is not None, no_access_control, output)
-    with convert_errors(CannotOpen, Failed):
-        run_proxy(
-            create,
-            host,
-            port,
-            tls,
-            announce,
-            is_plaintext=plaintext,
-            is_open=no_access_control,
-            metrics=metrics,
-        )
+    serve_proxy(invocation, "HTTP", partial(HttpProxy, host_names=(options["host"], *host_names)), **options)

@@ -1,6 +1,7 @@
-"""What the commands `serve redis` and `serve http` share: their options, and their first output."""
+"""What the commands `serve redis` and `serve http` share: their options, their start and their first output."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import click
@@ -8,6 +9,7 @@ import click
 from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.other_machines import OPEN_VARIABLE
 from shardkv.wire.util.address import bare_host, single_address
+from shardkv_ops.cli.interface import Invocation
 from shardkv_ops.cli.shared.common import (
     parsed_with,
 )
@@ -67,18 +69,35 @@ def proxy_address_options(default_port: int) -> Callable[[Callable[..., Any]], C
     )
 
 
-def rotate_proxy_log() -> None:
-    """Keep a proxy from waiting for its log, and bound that log if `shardkv up` has started the proxy."""
-    from shardkv_ops.observe.exporting.log_output import queue_unhandled_warnings, rotate_in_background
-    from shardkv_ops.process.child import log_from_parent
+def serve_proxy(
+    invocation: Invocation,
+    protocol: str,
+    create: Callable[..., Any],
+    *,
+    host: str,
+    port: int,
+    plaintext: bool,
+    no_access_control: bool,
+    metrics: str | None,
+) -> None:
+    """Run the proxy that `create` makes from the controllers and the timeout. The keywords are its options."""
+    from shardkv_addons.proxy.run import run_proxy
 
-    queue_unhandled_warnings()
-    file = log_from_parent()
-    if file is not None:
-        rotate_in_background(file)
+    invocation.prepare_server()
+    tls = invocation.tls
+    run_proxy(
+        partial(create, invocation.controllers, invocation.timeout),
+        host,
+        port,
+        tls,
+        partial(_announce, protocol, host, tls is not None, no_access_control, invocation.output),
+        is_plaintext=plaintext,
+        is_open=no_access_control,
+        metrics=metrics,
+    )
 
 
-def announce_proxy(protocol: str, host: str, has_tls: bool, is_open: bool, output: str, port: int) -> None:
+def _announce(protocol: str, host: str, has_tls: bool, is_open: bool, output: str, port: int) -> None:
     """Print a proxy's address, and warn if other machines can reach it."""
     at = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     click.echo(f"{protocol} clients are served at {at}", err=output == "json")

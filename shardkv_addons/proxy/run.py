@@ -14,14 +14,10 @@ from shardkv.wire.rpc.resolver import is_loopback
 from shardkv.wire.security.auth import Audit
 from shardkv.wire.security.proxy_tls import ProxyTlsFiles
 from shardkv.wire.util.address import split_address
-from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv_addons.proxy.server import Proxy
+from shardkv_ops.admin.errors import Failed
 
 ProxyFactory = Callable[..., Proxy[Any]]  # It takes the keywords of `Security`.
-
-
-class CannotOpen(Exception):
-    """The proxy cannot start. The message gives the reason in one line."""
 
 
 def run_proxy(
@@ -35,17 +31,16 @@ def run_proxy(
     is_open: bool = False,
     metrics: str | None = None,
 ) -> None:
-    """Serve until a signal arrives. Raises CannotOpen, BadCertificate.
+    """Serve until a signal arrives. Raises Failed, BadCertificate.
 
     `on_open` is called with the port. `metrics` is the address of the port for monitoring.
     """
     if is_plaintext and not is_loopback(host):
-        raise CannotOpen(f"--plaintext would expose tokens and data at {host}: use it with --host 127.0.0.1")
+        raise Failed(f"--plaintext would expose tokens and data at {host}: use it with --host 127.0.0.1")
     if tls is not None:
         problem = ProxyTlsFiles.describe_user_certificate(tls)
         if problem:
-            raise CannotOpen(problem)
-    raise_open_file_limit()
+            raise Failed(problem)
 
     async def listen(proxy: Proxy[Any]) -> None:
         with _opening(f"{host}:{port}"):
@@ -64,7 +59,7 @@ def _opening(address: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise CannotOpen(f"cannot listen at {address}: {error.strerror or error}") from None
+        raise Failed(f"cannot listen at {address}: {error.strerror or error}") from None
 
 
 async def _serve(

@@ -1,19 +1,17 @@
 """The command `serve redis`."""
 
 from functools import partial
+from typing import Any
 
 import click
 
-from shardkv_addons.proxy.cli import announce_proxy, proxy_address_options, rotate_proxy_log
+from shardkv_addons.proxy.cli import proxy_address_options, serve_proxy
 from shardkv_addons.resp import PREFIX
-from shardkv_ops.admin.errors import Failed, convert_errors
+from shardkv_ops.cli.interface import Invocation, server_command
 from shardkv_ops.cli.shared.common import (
     PrintableText,
     Seconds,
-    handle_errors,
-    output_option,
 )
-from shardkv_ops.cli.shared.options import find_controllers, find_tls, tls_options
 
 
 @click.command()
@@ -34,20 +32,8 @@ from shardkv_ops.cli.shared.options import find_controllers, find_tls, tls_optio
         "Timeout of each command in seconds. Keep it below the clients' socket_timeout, after which they retry."
     ),
 )
-@tls_options
-@output_option
-@handle_errors
-def redis(
-    port: int,
-    host: str,
-    controllers: str | None,
-    plaintext: bool,
-    no_access_control: bool,
-    metrics: str | None,
-    prefix: str,
-    timeout: float,
-    output: str,
-) -> None:
+@server_command
+def redis(invocation: Invocation, prefix: str, **options: Any) -> None:
     """Run the Redis proxy, so that Redis clients can use the cluster.
 
     Consecutive commands of a pipeline share round trips. At SIGTERM, the proxy replies to the commands that
@@ -63,21 +49,6 @@ def redis(
     Example, beside an application:
       shardkv serve redis --port 6379 --controllers c1:7400,c2:7400,c3:7400
     """
-    from shardkv_addons.proxy.run import CannotOpen, run_proxy
     from shardkv_addons.resp.proxy import RedisProxy
 
-    rotate_proxy_log()
-    tls = find_tls()
-    create = partial(RedisProxy, find_controllers(controllers), timeout, prefix)
-    announce = partial(announce_proxy, "Redis", host, tls is not None, no_access_control, output)
-    with convert_errors(CannotOpen, Failed):
-        run_proxy(
-            create,
-            host,
-            port,
-            tls,
-            announce,
-            is_plaintext=plaintext,
-            is_open=no_access_control,
-            metrics=metrics,
-        )
+    serve_proxy(invocation, "Redis", partial(RedisProxy, prefix=prefix), **options)

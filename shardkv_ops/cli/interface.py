@@ -148,6 +148,17 @@ class Invocation:
         finally:
             running.cancel()
 
+    def prepare_server(self) -> None:
+        """Let a server open many connections and never wait for its log. Rotate a log of `shardkv up`."""
+        from shardkv.wire.util.platform import raise_open_file_limit
+        from shardkv_ops.observe.exporting.log_output import queue_unhandled_warnings, rotate_in_background
+        from shardkv_ops.process.child import log_from_parent
+
+        raise_open_file_limit()
+        queue_unhandled_warnings()
+        if (file := log_from_parent()) is not None:
+            rotate_in_background(file)
+
     # ---- Reporting. Control characters are escaped.
 
     def warn(self, text: str) -> None:
