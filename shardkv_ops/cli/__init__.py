@@ -15,5 +15,5 @@ for `admin …` in `admin_group.py`. Each subject has a folder, and what two sub
 
 The commands of add-ons lie in those add-ons, and build on `interface.py`.
 
-It may import `admin/`, `cli/shared/`, `client/` and `wire/`.
+It may import `admin/`, `cli/shared/`, `client/`, `observe/exporting/`, `process/child.py` and `wire/`.
 """
