@@ -7,7 +7,7 @@ so it never sends these.
 
 from dataclasses import dataclass
 
-from shardkv import (
+from shardkv.client.errors import (
     Busy,
     ClusterReplaced,
     CounterOverflow,
