@@ -89,13 +89,30 @@ async def test_a_leader_with_many_watchers_accepts_no_visit(world):
 
 
 @in_one_group
-async def test_a_visit_ends_with_the_leadership(world):
+async def test_a_visit_follows_the_leadership(world):
     leader, (home, other) = await world.leader(1), await followers(world)
     clerk, events = await watch_at(world, home)
     await put_singly(clerk, WARM_UP, events)
     leader.raft.node.transfer_leadership(other.replica)
-    await put_singly(clerk, 40, events)
-    assert await world.leader(1) is other and polled(world) == [home]
+    await put_singly(clerk, 80, events)  # One open poll ends at the former leader, and another at home.
+    assert await world.leader(1) is other and polled(world) == [other]
+
+
+@pytest.mark.parametrize("guess", ["home", "other follower", "none", "unreachable"])
+def test_a_clerk_that_only_watches_finds_the_leader_after_a_wrong_guess(guess):
+    @in_one_group
+    async def scenario(world):
+        home, other = await followers(world)
+        clerk, events = await watch_at(world, home)
+        address = {"home": home.address, "none": ""}.get(guess, other.address)
+        clerk._core._router.leader(1, Random(0)).address = address
+        if guess == "unreachable":
+            link = world.host_of(clerk).name, address
+            world.network.may_connect = lambda *ends: ends != link
+        await put_singly(world.clerk(), 40, events)
+        assert polled(world) == [await world.leader(1)]
+
+    scenario()
 
 
 @in_one_group
