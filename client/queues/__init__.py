@@ -16,7 +16,7 @@ The other files support them:
     workers.py          keeps one worker for each process and event loop
     shared_scans.py     lets the concurrent calls of a worker share a scan
     claim_line.py       lets the workers of a crowded queue take turns to claim jobs
-    turns.py            lets idle workers take turns to watch the queue
+    poller_election.py  elects the idle worker that watches the queue
     inventory.py        counts or purges a whole queue
     options.py          the settings and the tuning values
 

@@ -204,14 +204,14 @@ class ReadFence:
         self.read_set = read_set
         keys, spans, with_deadlines = read_set
         request = FenceRequest(action, b"", sorted(set(keys)), spans, with_deadlines)
-        while await self.wait_for_turn(deadline) and await self._open_once(request, deadline):
+        while await self.wait_for_admission(deadline) and await self._open_once(request, deadline):
             if self.is_held or not needs_hold:
                 return True
             self.attempt_seconds = max(self.attempt_seconds, self._now() - self._opened_at)
             self.release()
         return False
 
-    async def wait_for_turn(self, deadline: float) -> bool:
+    async def wait_for_admission(self, deadline: float) -> bool:
         """Wait until the next attempt can expect a hold. Returns False if there is none, or no time for it."""
         wait = max(0.0, self._retry_at - self._now())
         if self._attempts == len(self._priorities) or wait >= WAIT_SHARE * (deadline - self._now()):

@@ -80,7 +80,7 @@ class SharedReads:
         try:
             while True:
                 try:
-                    await fence.wait_for_turn(deadline)
+                    await fence.wait_for_admission(deadline)
                 finally:
                     self._stop_waiting(kind, batch)
                 is_open = await fence.open(ReadSet(batch.keys), deadline, action=Action.READ_ALONE)

@@ -59,7 +59,7 @@ class Balancer:
         self._merge_cursor = b""
         self._config_num = -1  # The configuration of the last decision.
         self._changed_in: dict[Gid, int] = {}  # The last configuration that changed each group's shards.
-        self._turn = 0  # The number of decisions so far.
+        self._decisions = 0  # The number of decisions so far.
         self._seq = 0  # The sequence number of the last request.
         self._decision = Decision()
         # The last operation that a dry run has logged.
@@ -155,7 +155,7 @@ class Balancer:
             merge_cursor=self._merge_cursor,
             excluded=excluded,
             changed_in=self._changed_in,
-            turn=self._turn,
+            decisions=self._decisions,
         )
         if len(machine.config.groups) <= MAX_GROUPS_IN_ONE_STEP:
             self._carry_out(rules.decide(statistics))
@@ -177,7 +177,7 @@ class Balancer:
 
     def _carry_out(self, decision: Decision) -> None:
         """Begin to propose the operations of a decision, or log the first one in a dry run."""
-        self._turn += 1
+        self._decisions += 1
         self._merge_cursor = self._next_merge_cursor()
         self._decision = decision
         if decision.operation is None:

@@ -46,7 +46,7 @@ class ClusterStatistics:
     excluded: ExcludedGroups = field(default_factory=ExcludedGroups)
     # The last configuration that changed each group's shards. Without it, every change concerns all groups.
     changed_in: Mapping[Gid, int] | None = None
-    turn: int = 0  # The number of earlier decisions. It selects the groups that this one examines.
+    decisions: int = 0  # The number of earlier decisions. It selects the groups that this one examines.
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,7 +138,7 @@ class ClusterView:
             return ranked
         half = OPTIONS.max_sources // 2
         others = sorted(ranked[half:])
-        start = self.statistics.turn * half % len(others)
+        start = self.statistics.decisions * half % len(others)
         rotated = others[start:] + others[:start]
         return ranked[:half] + rotated[:half]
 

@@ -1,7 +1,7 @@
 """A cache of the replies to queries of the shard map, with load shedding.
 
 Every new clerk requests the whole map, which has megabytes in a large cluster. So the map is encoded once, in
-steps, and callers that may see the same share one reply. A caller that waits for its turn holds no reply. The
+steps, and callers that may see the same share one reply. A caller that waits for the lock holds no reply. The
 listener bounds the memory of those that are on their way (`wire/rpc/acceptor.py::MemoryBudget`).
 """
 
@@ -27,7 +27,7 @@ from shardkv.wire.util.steps import run_in_steps
 class QueryOptions:
     """The timing of queries."""
 
-    # A query that has waited this long for its turn is rejected as busy. After `client.ATTEMPT_SECONDS`, its
+    # A query that has waited this long for the lock is rejected as busy. After `client.ATTEMPT_SECONDS`, its
     # caller would also send it to the other controllers, and each of them would send the map.
     max_queue_seconds: float = 0.25
     # A caller should retry after this time if another old configuration is being replayed.
@@ -91,7 +91,7 @@ class MapReplies:
         self._machine = machine
         self._pacer = pacer
         # Only the holder encodes or sends a whole map. So the pacer's small replies wait behind at most one.
-        self._turn = FairLock()
+        self._lock = FairLock()
         nothing = _Cached(-1, _EncodedMap([], None))
         self._groups = nothing
         self._whole = nothing
@@ -116,7 +116,7 @@ class MapReplies:
         min_index = machine.applied.index
         is_old = not request.latest and request.num < machine.config.num
         replayed = await self._old(request.num) if is_old else None
-        await self._take_turn(OPTIONS.max_queue_seconds if may_shed else None)
+        await self._acquire_lock(OPTIONS.max_queue_seconds if may_shed else None)
         try:
             if replayed is not None:
                 config, shards = replayed
@@ -128,13 +128,13 @@ class MapReplies:
                 encoded = self._latest_groups() if request.without_shards else await self._latest(min_index)
                 return await self._paced(encoded, visibility)
         finally:
-            self._turn.release()
+            self._lock.release()
         return await self.reply(request, may_shed)  # The configuration has become an old one during the wait.
 
-    async def _take_turn(self, timeout: float | None) -> None:
+    async def _acquire_lock(self, timeout: float | None) -> None:
         try:
             async with asyncio.timeout(timeout):
-                await self._turn.acquire(OWNER.get())
+                await self._lock.acquire(OWNER.get())
         except TimeoutError:
             reason = "the controller is sending the shard map to many other clients"
             raise Busy.after(reason, OPTIONS.max_queue_seconds) from None

@@ -45,7 +45,7 @@ class Prefetch:
             self._waiters[stopped] = share_until
             self._changed.wait_for(lambda: stopped.is_set() or self._has_gathered(), TUNING.gather_seconds)
             self._ready += 1
-            count = self._wait_for_turn(stopped, share_until)
+            count = self._wait_for_slots(stopped, share_until)
             self._ready -= 1
             del self._waiters[stopped]
             self._changed.notify_all()
@@ -80,7 +80,7 @@ class Prefetch:
             stopped.set()
             self._changed.notify_all()
 
-    def _wait_for_turn(self, stopped: threading.Event, share_until: float) -> int:
+    def _wait_for_slots(self, stopped: threading.Event, share_until: float) -> int:
         """Wait until this is the first waiter that may have slots, and return their number."""
         while not stopped.is_set():
             now = time.monotonic()

@@ -64,7 +64,7 @@ class Pacer:
         self._queue = asyncio.Lock()
         self._released = asyncio.Event()
 
-    async def wait_for_turn(self, calls: int) -> None:
+    async def wait_for_round(self, calls: int) -> None:
         """`calls` is the number that the owner has made in its last turn."""
         async with self._queue:
             self._bucket.take(calls, now())
@@ -143,7 +143,7 @@ class Owner:
             if self in self._shared.probes:
                 self._shared.pacer.charge(self._calls)
             elif not self._has_timed_out():
-                await self._shared.pacer.wait_for_turn(self._calls or ROUND_CALLS)
+                await self._shared.pacer.wait_for_round(self._calls or ROUND_CALLS)
             if not self.is_ending:
                 await self._attempt(self._round)
         while self.may_have_keys or self._has_timed_out():  # Only a reply shows that an outage has ended.

@@ -55,7 +55,7 @@ def ended(tasks):
 
 
 @in_virtual_time
-async def test_a_call_is_parked_only_once_it_is_old_and_its_turn_is_needed():
+async def test_a_call_is_parked_only_once_it_is_old_and_its_slot_is_needed():
     callers = Callers()
     await asyncio.sleep(PAUSE)  # A call's age counts from its own start.
     callers.start(3)

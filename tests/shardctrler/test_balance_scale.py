@@ -93,7 +93,7 @@ def test_an_almost_idle_group_gets_load_although_none_is_overloaded(work, second
 
 def test_groups_that_nothing_helps_do_not_starve_the_others():
     scene = Scene(*[[9000]] * 15, [4000] * 2, *[[0]] * 20)
-    assert (16, 17) in [route for turn in range(3) for route in scene.routes(turn=turn)]
+    assert (16, 17) in [route for turn in range(3) for route in scene.routes(decisions=turn)]
 
 
 def test_a_source_waits_for_an_idle_group_unless_that_has_been_busy_for_long():

@@ -34,7 +34,7 @@ class HandoffSender:
         self._loop = asyncio.get_running_loop()
         self._channel, self.replica_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.setblocking(False)
-        self._turns = asyncio.Semaphore(MAX_HANDOFFS)
+        self._slots = asyncio.Semaphore(MAX_HANDOFFS)
         self._replied: asyncio.Future[bool] = self._loop.create_future()  # The last query's result.
         # This deadline has passed already, so no caller waits for the replica's first reply.
         self._reply_deadline = self._loop.time()
@@ -42,7 +42,7 @@ class HandoffSender:
 
     async def send(self, connection: socket.socket) -> bool:
         """Pass a connection to the replica, and return True, unless the replica is unusable."""
-        async with self._turns:
+        async with self._slots:
             if await self.is_usable():
                 with suppress(OSError):  # This end was closed meanwhile.
                     sent_bytes = socket.send_fds(self._channel, [CONNECTION], [connection.fileno()])

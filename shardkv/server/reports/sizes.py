@@ -39,7 +39,7 @@ QUIET_SLEEP_SECONDS = 0.001  # The sleep between two steps while the group has n
 STEP_SLEEP_SECONDS = 0.01  # The shortest sleep between two steps while it has clients.
 # The sleep per scanned pair after the first round: 50 to 100 times the time to read it.
 SLEEP_SECONDS_PER_PAIR = 1e-4
-MIN_TURN_SECONDS = 1.0  # Between two rounds, a large shard is scanned for as long as a round took, or for this.
+MIN_SCAN_SECONDS = 1.0  # Between two rounds, a large shard is scanned for as long as a round took, or for this.
 IDLE_SECONDS = 15.0  # The status counts as being requested for this long after a request.
 SETTLE_SECONDS = 4.0  # A shard's load has ended once it was not changed for this long.
 REFRESH_WAIT_SECONDS = 0.3  # A request that restarts the measuring waits this long for fresh sizes.
@@ -272,7 +272,7 @@ class ShardSizes:
             if is_full_round:
                 self._is_recent.set()
             if large:
-                await self._continue_large(large, max(MIN_TURN_SECONDS, clock() - began))
+                await self._continue_large(large, max(MIN_SCAN_SECONDS, clock() - began))
             elif is_full_round and self._machine.applied.index == start_index:
                 self._valid_at_index = start_index  # Nothing has changed during the round.
                 return

@@ -92,7 +92,7 @@ async def hold_turn(world):
     async def confirm_turn():
         while place in line._client.places and not line._client.is_closed:
             await place.wait(1)
-            await asyncio.sleep(SEARCH.confirm_turn_seconds)
+            await asyncio.sleep(SEARCH.confirm_poller_seconds)
 
     place.confirming = asyncio.create_task(confirm_turn())
     await asyncio.sleep(AT_ONCE)

@@ -8,7 +8,7 @@ import pytest
 from shardkv.client import BadRequest, ClerkClosed
 from shardkv.client.coordination.lock_queue import Place
 from shardkv.client.queues.options import SEARCH
-from shardkv.client.queues.turns import Turns
+from shardkv.client.queues.poller_election import PollerElection
 from tests.sim.cluster.hosts import group_handler
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
@@ -200,7 +200,7 @@ async def test_a_lone_worker_never_waits_for_the_line_even_if_it_once_had_rivals
 async def test_no_job_waits_while_a_moved_line_is_rebuilt(world: World) -> None:
     crew = await Crew(world).add(1)
     shard = (await world.config()).lookup(b"q/")
-    with mock.patch.object(Turns, "_set_standing_by", autospec=True) as standing_by:
+    with mock.patch.object(PollerElection, "_set_standing_by", autospec=True) as standing_by:
         await world.move(shard.id, 3 - shard.gid)
         await world.settle()
         await asyncio.sleep(3)
@@ -230,7 +230,7 @@ def test_workers_watch_if_the_servers_have_no_lines() -> None:
 async def test_a_worker_that_takes_no_turns_delays_nobody(world: World) -> None:
     """Those of 0.9 take none."""
     crew = Crew(world, job_seconds=100)
-    with mock.patch.object(Turns, "join"):
+    with mock.patch.object(PollerElection, "join"):
         await crew.add(1)
     await crew.add(2)
     assert {await crew.taker_of_a_job() for _ in range(3)} == {0, 1, 2}

@@ -30,7 +30,7 @@ def rerun_a_reader(clerk):
 def test_an_interrupted_opening_is_cancelled_and_then_released(call, monkeypatch):
     steps, is_opening, result = [], threading.Event(), driver.LoopCall.result
 
-    async def wait_for_turn(fence, deadline):
+    async def wait_for_admission(fence, deadline):
         is_opening.set()
         try:
             await asyncio.sleep(HANG_SECONDS)
@@ -45,7 +45,7 @@ def test_an_interrupted_opening_is_cancelled_and_then_released(call, monkeypatch
 
     monkeypatch.setattr(driver, "TcpDialer", lambda **_: OneGroup())
     monkeypatch.setattr(driver.LoopCall, "result", interrupt_the_opening)
-    monkeypatch.setattr(ReadFence, "wait_for_turn", wait_for_turn)
+    monkeypatch.setattr(ReadFence, "wait_for_admission", wait_for_admission)
     monkeypatch.setattr(ReadFence, "release", lambda fence: steps.append("released"))
     with ShardClerk(["c:1"]) as clerk:
         with pytest.raises(KeyboardInterrupt):

@@ -94,17 +94,17 @@ async def test_tables_begin_sooner_for_small_values_and_small_targets(engine_mib
 
 
 @in_virtual_time
-async def test_one_attempt_of_one_copy_has_the_turn_until_that_copy_ends_it():
+async def test_one_attempt_of_one_copy_is_admitted_until_that_copy_is_released():
     receiver, first, second = new_receiver(), new_copy(), new_copy()
-    assert receiver.take_turn(SHARD, first)
-    receiver.end_turn(second)
-    assert not receiver.take_turn(SHARD, second)
+    assert receiver.try_admit(SHARD, first)
+    receiver.release(second)
+    assert not receiver.try_admit(SHARD, second)
     assert receiver.next_pages(SHARD, first) and not receiver.next_pages(SHARD, second)
     again = replace(SHARD, attempt=1)
     assert not receiver.next_pages(again, first), "a new attempt must announce its tables again"
-    assert receiver.take_turn(again, first)
-    receiver.end_turn(first)
-    assert receiver.take_turn(SHARD, second)
+    assert receiver.try_admit(again, first)
+    receiver.release(first)
+    assert receiver.try_admit(SHARD, second)
 
 
 PAGE_RATE = OPTIONS.chunk_bytes / OPTIONS.table_seconds  # This limit allows one page for each table.
@@ -125,7 +125,7 @@ PAGE_RATE = OPTIONS.chunk_bytes / OPTIONS.table_seconds  # This limit allows one
 async def test_the_slowest_step_sizes_a_table(seconds_per_page, max_rate, by_commits, pages):
     receiver, copy = new_receiver(max_rate=max_rate), new_copy()
     copy.pulled_pages, copy.pull_seconds, copy.table_sizer.pages = 4, 4 * seconds_per_page, by_commits
-    receiver.take_turn(SHARD, copy)
+    receiver.try_admit(SHARD, copy)
     assert receiver.next_pages(SHARD, copy) == pages
 
 

@@ -167,7 +167,7 @@ class BalanceModel:
             loads.since_ms,
             excluded=absent,
             changed_in=self.changed_in,
-            turn=int(self.now_ms / 1000 / self.seconds),
+            decisions=int(self.now_ms / 1000 / self.seconds),
         )
 
     def carry_out(self, act: BalanceOperation) -> None:

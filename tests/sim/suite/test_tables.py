@@ -256,7 +256,7 @@ async def test_an_unreachable_source_does_not_block_the_tables_of_another(world:
     await begin_two_moves(world)
     await eventually(lambda: world.tables["ingested tables"] > 0)
     (target,) = world.of(3)
-    copy, _ = (fetcher := target.group.leader_tasks._fetcher)._tables.turn
+    copy, _ = (fetcher := target.group.leader_tasks._fetcher)._tables.admitted
     ((stalled, _),) = [key for key, each in fetcher.copies.items() if each is copy]
     partition(world, rows(target)[stalled].peer.gid, 3)
     await eventually(lambda: sum(row.serves for row in rows(target).values()) == 1)

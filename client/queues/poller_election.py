@@ -1,9 +1,10 @@
-"""The Leader/Followers pattern for idle workers, which avoids a thundering herd: they take turns to watch.
+"""The Leader/Followers pattern for idle workers, which avoids a thundering herd: they elect one *poller*.
 
 Idle workers wait in a *line*: the ticket queue of a lock that nobody ever acquires
 (`shardkv/server/contention/lock_queues.py`). It lives in the memory of the group's leader, so it costs no
-writes. It is the first worker's turn to watch for jobs (`search.py`). It leaves when it has taken some, and the
-next one looks for more. So jobs go round the idle workers, and a burst wakes one after the other.
+writes. The worker that has the lock's turn is the poller, and watches for jobs (`search.py`). It leaves when it
+has taken some, and the next one looks for more. So jobs go round the idle workers, and a burst wakes one after
+the other.
 
 A worker watches until it learns that another one is ahead of it. So a lone worker never waits for the line, and
 neither does one whose servers cannot serve the line.
@@ -24,8 +25,8 @@ from shardkv.wire.kv.lock_queue import Action, Outcome
 from shardkv.wire.util.tasks import cancel
 
 
-class Turns:
-    """One worker's place in the line. It runs on the core's event loop."""
+class PollerElection:
+    """One worker's part in the election. It runs on the core's event loop."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, client: QueueClient, key: bytes, on_change: Callable[[], None]
@@ -73,15 +74,15 @@ class Turns:
     async def _stay_in_line(self) -> None:
         place = Place(self._client, self._key, 0, self._key)
         try:
-            await self._wait_for_turn(place, grace_seconds=0.0)
+            await self._campaign(place, grace_seconds=0.0)
             while not self._client.is_closed:
-                await asyncio.sleep(SEARCH.confirm_turn_seconds)
+                await asyncio.sleep(SEARCH.confirm_poller_seconds)
                 # A new leader gives no turns at first. The grace keeps this worker watching meanwhile.
-                await self._wait_for_turn(place, grace_seconds=LOCK_QUEUES.poll_seconds)
+                await self._campaign(place, grace_seconds=LOCK_QUEUES.poll_seconds)
         finally:
             place.leave()
 
-    async def _wait_for_turn(self, place: Place, grace_seconds: float) -> None:
+    async def _campaign(self, place: Place, grace_seconds: float) -> None:
         """Get or confirm the turn, and stand by if that takes longer than `grace_seconds`."""
         try:
             reply = await place.request(Action.WAIT, SEARCH.line_timeout_seconds, grace_seconds)
