@@ -352,7 +352,7 @@ class ClerkCore:
 
         No later write waits for such a request, so none needs to be sent.
         """
-        self.deadlines.withdraw_and_time_out(part, unparked=[])
+        self.deadlines.withdraw_and_time_out(part, unblocked=[])
 
     def withdraw_if_blocked(
         self, commit: TransactionOperation, stuck_seconds: float, make_error: Callable[[], Exception]

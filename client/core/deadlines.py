@@ -101,7 +101,7 @@ class DeadlineSweeper:
         """End the operations whose deadline has passed or whose caller was cancelled."""
         self._before_sweep()
         now = self._loop.time()
-        unparked: list[Operation] = []
+        unblocked: list[Operation] = []
         outstanding, parts_are_due = self._operations.outstanding, self.next_part_deadline <= now
         # Under load there are thousands of parts, so skip them unless one of their deadlines has passed.
         for operation in [
@@ -116,7 +116,7 @@ class DeadlineSweeper:
                 self._dispatcher.extend_deadline(operation)
                 if operation.deadline > now:
                     continue
-            self.withdraw_and_time_out(operation, unparked)
+            self.withdraw_and_time_out(operation, unblocked)
         if parts_are_due:
             deadlines = [
                 part.deadline
@@ -124,7 +124,7 @@ class DeadlineSweeper:
                 if traffic_class == PARTICIPANT_TRAFFIC
             ]
             self.next_part_deadline = min(deadlines, default=inf)
-        self._dispatcher.route_all(unparked)
+        self._dispatcher.route_all(unblocked)
         self._dispatcher.report_overdue_replies(now)
         seconds = SWEEP_SECONDS * (1 + len(outstanding) // SWEEP_OPERATIONS)
         self._schedule(seconds if outstanding else inf)
@@ -132,16 +132,16 @@ class DeadlineSweeper:
 
     def expire(self, operation: Operation) -> None:
         """Time out an operation that no batcher has. A write that was sent continues as an abandon request."""
-        unparked: list[Operation] = []
-        self._time_out(operation, unparked)
-        self._dispatcher.route_all([operation, *unparked])
+        unblocked: list[Operation] = []
+        self._time_out(operation, unblocked)
+        self._dispatcher.route_all([operation, *unblocked])
 
-    def withdraw_and_time_out(self, operation: Operation, unparked: list[Operation]) -> None:
+    def withdraw_and_time_out(self, operation: Operation, unblocked: list[Operation]) -> None:
         waiter = operation.waiter
         if self._operations.outstanding[operation] in (WRITE_TRAFFIC, PARTICIPANT_TRAFFIC):
             self.withdraw(operation)
         if operation.waiter is waiter:  # The withdrawal may already have ended it.
-            self._time_out(operation, unparked)
+            self._time_out(operation, unblocked)
 
     def withdraw(self, operation: Operation) -> None:
         """Withdraw the frames that still wait for a connection to the replica of the operation's attempt.
@@ -151,8 +151,8 @@ class DeadlineSweeper:
         if operation.sent and not operation.outcome_unknown:
             self._withdraw_at(operation.address)
 
-    def _time_out(self, operation: Operation, unparked: list[Operation]) -> None:
-        """End the caller's wait, and add the writes that need no longer wait to `unparked`."""
+    def _time_out(self, operation: Operation, unblocked: list[Operation]) -> None:
+        """End the caller's wait, and add the writes that need no longer wait to `unblocked`."""
         in_flight = operation.sent and self._operations.is_write(operation)
         if in_flight and operation.waiter is not DETACHED:
             reason = operation.reason or self._describe_silence(operation)
@@ -164,7 +164,7 @@ class DeadlineSweeper:
         if in_flight:
             reason = f"{_describe(operation)}: {operation.reason}"
             log.warning("gave up on a write of unknown outcome: %s", reason)
-        self._operations.end(operation, self._timeout_error(operation), unparked)
+        self._operations.end(operation, self._timeout_error(operation), unblocked)
 
     # ---- Explaining a wait
 
@@ -198,7 +198,7 @@ class DeadlineSweeper:
         if self._router.config is None:
             error = self._router.error or self._controller.current_failure or "no reply"
             return f"the controllers have not sent the shard map ({error})"
-        if not operation.reason:  # A write may be parked behind one whose caller has given up.
+        if not operation.reason:  # A write may be blocked behind one whose caller has given up.
             operation = operation.unfinished_predecessor() or operation
         shard, gid = self._router.locate(operation.key)
         cause = operation.cause

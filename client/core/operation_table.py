@@ -122,7 +122,7 @@ class OperationTable:
         session = members[0].session
         is_ordered = session is not None and session.is_ordered
         finished: list[int] = []
-        unparked: list[Operation] = []
+        unblocked: list[Operation] = []
         # Hot path: runs per operation.
         for operation, status, value in zip(members, statuses, values, strict=True):
             waiter = operation.waiter
@@ -132,22 +132,22 @@ class OperationTable:
                 if is_ordered:
                     finished.append(operation.seq)
                     if operation.successor is not None or operation.predecessor is not None:
-                        self._unlink(operation, unparked)
+                        self._unlink(operation, unblocked)
                     elif last_writes[operation.key] is operation:
                         del last_writes[operation.key]
                 if not waiter.done():  # Otherwise the caller was cancelled.
                     waiter.set_result((status, value))
         if session is not None and finished:
             session.finish(finished)
-            if unparked:
-                self._reroute(unparked, 0.0)
+            if unblocked:
+                self._reroute(unblocked, 0.0)
 
     def fail(self, operation: Operation, error: Exception) -> None:
         """Fail an operation that was not applied and never will be, or whose result is permanently lost."""
-        unparked: list[Operation] = []
-        self.end(operation, error, unparked)
-        if unparked:
-            self._reroute(unparked, 0.0)
+        unblocked: list[Operation] = []
+        self.end(operation, error, unblocked)
+        if unblocked:
+            self._reroute(unblocked, 0.0)
 
     def on_rejected(self, operation: Operation, error: ShardKVError) -> None:
         """Handle a rejection that a retry would get too.
@@ -176,7 +176,7 @@ class OperationTable:
         """Repeat a rejected abandon request. The obstacle may be gone when the write itself arrives."""
         self._reroute([abandoned], REJECTED_QUERY_SECONDS)
         if isinstance(error, PermissionDenied):  # That error is more useful to the later writes than a timeout.
-            for later in abandoned.unpark_successors():
+            for later in abandoned.unblock_successors():
                 self.on_rejected(later, with_reason(PermissionDenied(str(error)), reason_of(error)))
 
     def shed(self, operation: Operation, reason: Rejection, at: float) -> None:
@@ -211,8 +211,8 @@ class OperationTable:
         self.fail(operation, DeadlineExceeded("the call was cancelled"))
         return False
 
-    def end(self, operation: Operation, error: Exception, unparked: list[Operation]) -> None:
-        """End an operation, with `error` if its caller still waits. Add writes parked on it to `unparked`."""
+    def end(self, operation: Operation, error: Exception, unblocked: list[Operation]) -> None:
+        """End an operation, with `error` if its caller still waits. Add writes blocked on it to `unblocked`."""
         waiter = operation.waiter
         if waiter is None:
             return
@@ -220,14 +220,14 @@ class OperationTable:
         if self.outstanding.pop(operation) == WRITE_TRAFFIC:
             if operation.session is not None:
                 operation.session.finish((operation.seq,))
-            self._unlink(operation, unparked)
+            self._unlink(operation, unblocked)
         if not waiter.done():
             waiter.set_exception(error)
 
-    def _unlink(self, operation: Operation, unparked: list[Operation]) -> None:
-        """Remove a finished write from its chain, and add the writes parked on it to `unparked`, in order."""
+    def _unlink(self, operation: Operation, unblocked: list[Operation]) -> None:
+        """Remove a finished write from its chain, and add the writes blocked on it to `unblocked`, in order."""
         operation.unlink(self.last_writes)
-        unparked += operation.unpark_successors()
+        unblocked += operation.unblock_successors()
 
     def abandon(self, operation: Operation, error: OutcomeUnknown | None) -> None:
         """Turn a write into an abandon request, which stays outstanding until the outcome is known.

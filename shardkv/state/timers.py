@@ -22,17 +22,17 @@ from shardkv.storage.engine import MIN_RANGE_TOMBSTONE_KEYS, WriteBatch
 # An expiry entry: the key's deadline, the time of its timer, and its fencing token (0 unless it is held as a
 # lock).
 EXPIRY_ENTRY = struct.Struct(">QQQ")
-PARKED = 1  # The time of a parked key's timer. All real timers are later.
+DEFERRED = 1  # The time of a deferred key's timer. All real timers are later.
 # A dropped range with at most this many TTLs needs no sweep. Changing this needs a feature level.
 MAX_KEYS_WITHOUT_SWEEP = 1000
 
-# Returns at most so many timers from an engine key on, in order, without the parked ones.
+# Returns at most so many timers from an engine key on, in order, without the deferred ones.
 TimerScan = Callable[[bytes, int], list[bytes]]
 
 
 def timer_key(at_ms: int, key: bytes, token: int) -> bytes:
-    """The engine key of a timer. Parked locks share one range with the other parked keys."""
-    return layout.timer_key(at_ms, key, bool(token) and at_ms != PARKED)
+    """The engine key of a timer. Deferred locks share one range with the other deferred keys."""
+    return layout.timer_key(at_ms, key, bool(token) and at_ms != DEFERRED)
 
 
 def timer_of(key: bytes, entry: bytes) -> bytes:
@@ -97,7 +97,7 @@ class TimerSweep:
             return
         page = self._scan(state.cursor, max_timers)
         stale = self._stale_among(state, page)
-        # The first two bytes are a timer's class. The parked timers lie between the two classes.
+        # The first two bytes are a timer's class. The deferred timers lie between the two classes.
         if page and stale == page and page[0][:2] == page[-1][:2]:
             delete_adjacent(self._batch, stale)
         else:

@@ -176,7 +176,7 @@ def a_cancelled_write_is_sent_later(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_later_write_does_not_wait(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Operation, "may_send_or_park", lambda self, frame=-1: True)
+    patch.setattr(Operation, "may_send_or_block", lambda self, frame=-1: True)
 
 
 def a_later_call_does_not_wait_for_an_orphan(patch: pytest.MonkeyPatch) -> None:

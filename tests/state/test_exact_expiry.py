@@ -104,7 +104,7 @@ def test_a_key_that_fell_due_in_a_closed_shard_expires_when_the_shard_opens() ->
     assert group.tick(101) == group.expiry_items() == []
 
 
-def test_parked_keys_leave_with_their_shard() -> None:
+def test_deferred_keys_leave_with_their_shard() -> None:
     group = TimedGroup()
     group.put(b"a", 10)
     group.do(learn(LOST))
@@ -131,7 +131,7 @@ def test_back_to_back_transactions_do_not_keep_a_key_alive(body: Body) -> None:
 
 
 @pytest.mark.parametrize("seed", cases(range(8), fast=1))
-def test_replicas_agree_on_parked_keys_however_they_batch_and_restart(seed: int) -> None:
+def test_replicas_agree_on_deferred_keys_however_they_batch_and_restart(seed: int) -> None:
     group, rng, attempt = TimedGroup(), Random(seed), 0
     group.do(learn(LOST))
     for number in range(1, 600, 2):

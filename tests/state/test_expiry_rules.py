@@ -1,11 +1,11 @@
-"""The exact rules of `Expiry`: deadlines, lock holders, parked keys, and what it reports to the leader."""
+"""The exact rules of `Expiry`: deadlines, lock holders, deferred keys, and what it reports to the leader."""
 
 import pytest
 
 from shardkv.state import layout
 from shardkv.state.expiry import GRACE_MS
 from shardkv.state.ownership import RestoreLock, State
-from shardkv.state.timers import PARKED
+from shardkv.state.timers import DEFERRED
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.ttl import COARSE_MIN_MS, MIN_TTL_MS
 from tests.doubles import double_of
@@ -15,14 +15,14 @@ EXACT = Feature.EXACT_DEADLINES.level
 SWEEP = Feature.TIMER_SWEEP.level
 
 
-def with_parked(*keys, level=SWEEP):
+def with_deferred(*keys, level=SWEEP):
     """A group in which these keys came due at 10 ms, while a transaction had locked them."""
     group = BareExpiry(level)
     for key in keys:
         group.put(key, 10)
     group.locked.update(keys)
     group.tick(10)
-    assert group.timers() == [(PARKED, key) for key in keys]
+    assert group.timers() == [(DEFERRED, key) for key in keys]
     return group
 
 
@@ -93,17 +93,17 @@ def test_a_lock_expires_from_the_end_of_the_grace_period_on(now_ms, kept):
     assert group.stored_keys() == kept
 
 
-def test_in_a_frozen_shard_a_due_lock_is_retried_later_and_another_key_is_parked():
+def test_in_a_frozen_shard_a_due_lock_is_retried_later_and_another_key_is_deferred():
     group = BareExpiry()
     group.put(b"a", 3000, token=7)
     group.put(b"b", 3000)
     group.left.state = State.FROZEN
     group.tick(3000)
-    assert group.timers() == [(3000 + GRACE_MS, b"a"), (PARKED, b"b")]
+    assert group.timers() == [(3000 + GRACE_MS, b"a"), (DEFERRED, b"b")]
 
 
-def test_the_parked_keys_of_a_frozen_shard_do_not_delay_those_of_its_neighbours():
-    group = with_parked(b"a", b"h", b"i", b"p")
+def test_the_deferred_keys_of_a_frozen_shard_do_not_delay_those_of_its_neighbours():
+    group = with_deferred(b"a", b"h", b"i", b"p")
     group.locked.clear()
     group.middle.state = State.FROZEN
     group.expiry.shards_changed()
@@ -111,28 +111,28 @@ def test_the_parked_keys_of_a_frozen_shard_do_not_delay_those_of_its_neighbours(
     assert group.stored_keys() == [b"h", b"i"]
 
 
-def test_the_search_for_parked_keys_skips_adjacent_frozen_shards_with_one_seek():
-    group = with_parked(b"a", b"h")
+def test_the_search_for_deferred_keys_skips_adjacent_frozen_shards_with_one_seek():
+    group = with_deferred(b"a", b"h")
     group.left.state = State.FROZEN
     group.middle.state = State.FROZEN
     group.expiry.shards_changed()
     group.tick(10)
-    assert layout.timer_key(PARKED, b"h", False) not in [start for start, _ in group.engine.scans]
+    assert layout.timer_key(DEFERRED, b"h", False) not in [start for start, _ in group.engine.scans]
 
 
-def test_parked_keys_are_not_examined_again_until_their_obstacle_may_be_gone():
-    group = with_parked(b"a")
-    parked = layout.timer_key(PARKED, b"a", False)
+def test_deferred_keys_are_not_examined_again_until_their_obstacle_may_be_gone():
+    group = with_deferred(b"a")
+    deferred = layout.timer_key(DEFERRED, b"a", False)
     group.engine.clear_records()
     group.tick(20)
-    assert not any(start <= parked < end for start, end in group.engine.scans)
+    assert not any(start <= deferred < end for start, end in group.engine.scans)
 
 
 @pytest.mark.parametrize("level", [SWEEP - 1, SWEEP])
-def test_a_dropped_range_loses_its_parked_timers(level):
-    group = with_parked(b"a", b"h", level=level)
+def test_a_dropped_range_loses_its_deferred_timers(level):
+    group = with_deferred(b"a", b"h", level=level)
     group.expiry.drop_range(b"", b"h")
-    assert group.timers() == [(PARKED, b"h")]
+    assert group.timers() == [(DEFERRED, b"h")]
 
 
 def test_a_restore_stops_the_count_and_the_ticks_until_it_ends():
@@ -189,8 +189,8 @@ def test_a_tick_that_only_counts_time_reports_no_backlog():
     assert not BareExpiry().tick(100, max_keys=0)
 
 
-def test_a_group_with_only_parked_keys_needs_ticks_after_a_restart():
-    group = with_parked(b"a")
+def test_a_group_with_only_deferred_keys_needs_ticks_after_a_restart():
+    group = with_deferred(b"a")
     group.restart()
     assert group.expiry.any_ttls
     assert group.expiry.next_tick_ms == 0

@@ -112,7 +112,7 @@ def test_only_a_participant_behind_a_barrier_votes_no():
     assert group.send(PUT_A, prepare(2, puts(b"b"))) == [NO_LOCKED, YES]
 
 
-def test_only_a_participant_with_a_parked_key_votes_no(group):
+def test_only_a_participant_with_a_deferred_key_votes_no(group):
     group.put(b"a", 10)
     group.locked.add(b"a")
     group.tick(10)

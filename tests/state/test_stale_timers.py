@@ -122,7 +122,7 @@ def test_a_group_without_ttls_needs_no_ticks():
     assert not sweep(group) and not group.machine.expiry.any_ttls
 
 
-def test_a_parked_key_between_stale_timers_still_expires():
+def test_a_deferred_key_between_stale_timers_still_expires():
     group = group_with([b"x", b"y"])
     group.write(HOLD, b"z", pack_hold(HOUR, 0, b""))
     group.put(b"a", 1000)

@@ -188,7 +188,7 @@ class Dispatcher:
             operation.kind, operation.value = ABANDON, b""
             return primary
         # No earlier single-group attempt was applied, or ever will be.
-        if not operation.may_send_or_park():
+        if not operation.may_send_or_block():
             return None  # It is routed again once earlier writes have finished.
         if operation.wants_results and not operation.may_span_groups:
             # Its caller will read the keys, and must see those writes.

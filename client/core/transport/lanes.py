@@ -82,11 +82,11 @@ def _make_bulk(kind: int, key: bytes, value: bytes, deadline: float, waiter: Wai
 
 
 def update_lane(operation: Operation) -> None:
-    """Choose the lane of an operation that is routed again, after a failed attempt or after it was parked."""
+    """Choose the lane of an operation that is routed again, after a failed attempt or after it was blocked."""
     if operation.failures > 1 and operation.cause is not WaitCause.OVERLOAD:
         if operation.cause in (WaitCause.LOCKED_KEY, WaitCause.MOVE):
             operation.lane_bits |= BLOCKED_LANE
-        # The healthy loads must extend neither this write's deadline nor those of the writes parked behind it.
+        # The healthy loads must extend neither this write's deadline nor those of the writes blocked behind it.
         delayed: Operation | None = operation
         while delayed is not None:
             if type(delayed) is LoadWrite:

@@ -5,8 +5,8 @@ more keys, the leader proposes a *round* of several ticks at once. Later writes 
 log, which slows the writers without rejecting or singling out any write.
 
 A *backlog* begins with a tick that leaves due keys, and ends with one that leaves none. Its age bounds the
-delay that it adds to any key, in whichever order ticks take locks, other keys and parked keys. Three rules size
-its rounds:
+delay that it adds to any key, in whichever order ticks take locks, other keys and deferred keys. Three rules
+size its rounds:
 
 1. A round has at least one tick, followed by a sleep as long as that took to apply.
 2. It also takes two keys for each TTL that was set since the previous round, as far as its time allows. Only

@@ -131,10 +131,10 @@ async def test_a_clerk_with_many_waiters_has_few_long_polls(world: World) -> Non
     await asyncio.gather(*[lock.acquire() for lock in locks])
     waiting = [asyncio.create_task(take(clerk, name)) for name in names + names[:1] * 40]
     await asyncio.sleep(1.5)
-    parked = Counter(
+    long_polls = Counter(
         name for name, queue in (await queues_of(world)).items() for waiter in queue.line if waiter.poll
     )
-    assert parked.total() == OPTIONS.max_long_polls and max(parked.values()) <= OPTIONS.spare_pollers
+    assert long_polls.total() == OPTIONS.max_long_polls and max(long_polls.values()) <= OPTIONS.spare_pollers
     await asyncio.gather(*[lock.release() for lock in locks])
     async with asyncio.timeout(3):
         await asyncio.gather(*waiting)

@@ -23,7 +23,7 @@ def table(routed):
 def add_put(table):
     put = Operation(PUT, b"key", b"value", 105.0, Future())
     table.add(put, WRITE_TRAFFIC)
-    if put.may_send_or_park():
+    if put.may_send_or_block():
         table.session_of(1).assign_numbers([put])
         put.sent = True
     return put, put.waiter
@@ -56,9 +56,9 @@ def test_a_failed_write_leaves_the_earlier_one_as_the_last_of_its_key(table):
 
 
 def test_of_the_cancelled_operations_only_a_write_that_was_sent_is_abandoned(table):
-    (sent, _), (parked, _) = add_put(table), add_put(table)
+    (sent, _), (blocked, _) = add_put(table), add_put(table)
     get = Operation(GET, b"other", b"", 105.0, Future())
     table.add(get, READ_TRAFFIC)
     get.sent = True
-    assert [table.should_send_cancelled(each) for each in (get, parked, sent)] == [False, False, True]
+    assert [table.should_send_cancelled(each) for each in (get, blocked, sent)] == [False, False, True]
     assert list(table.outstanding) == [sent] and sent.kind == ABANDON

@@ -71,9 +71,9 @@ SCENARIOS = {
     "a fork by C code": """
         count()
         # Without Python's hooks, no other thread may wait for the GIL. So no timer may wake the clerk's thread.
-        parked, forked = threading.Event(), threading.Event()
-        clerk._loop.call_soon_threadsafe(lambda: (parked.set(), forked.wait()))
-        parked.wait()
+        stalled, forked = threading.Event(), threading.Event()
+        clerk._loop.call_soon_threadsafe(lambda: (stalled.set(), forked.wait()))
+        stalled.wait()
         forked.wait(0.2)
         child = in_child(lambda: (count(), os._exit(0)), ctypes.PyDLL(None).fork)
         forked.set()

@@ -1,4 +1,4 @@
-"""A lock that expires while a transaction reads it is parked, like any other key with a TTL."""
+"""A lock that expires while a transaction reads it is deferred, like any other key with a TTL."""
 
 import pytest
 
