@@ -6,7 +6,7 @@ Begin with `clerk_core.py`. An operation passes these files in order:
     operations.py       defines the operation, and the sessions by which servers recognize a retried write
     clerk_core.py       admits it; `pipelining.py` submits many with one waiter
     operation_table.py  keeps it until it ends, and orders the writes to each key
-    orphans.py          holds it back behind writes with an unknown outcome, which `span_index.py` finds
+    in_doubt.py         holds it back behind writes with an unknown outcome, which `span_index.py` finds
     transport/          routes it, sends it in a frame with others, handles the reply, and retries it
     commit/             takes over if it is a transaction that spans several groups
     deadlines.py        times it out

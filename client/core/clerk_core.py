@@ -6,7 +6,7 @@
     `Dispatcher`        routes it to the batcher that sends it, and does so again after each failed attempt
     `DeadlineSweeper`   times it out
 
-A call that must wait for a write whose own call has ended is first held by `Orphans`.
+A call that must wait for a write whose own call has ended is first held by `InDoubtWrites`.
 
 As admission control, more than `MAX_OUTSTANDING` operations at a time raise `Busy` (but see `Overflow`).
 
@@ -23,6 +23,7 @@ from typing import Any
 from shardkv.client.core.commit.coordinator import Coordinator
 from shardkv.client.core.commit.turns import ReservationClient
 from shardkv.client.core.deadlines import DeadlineSweeper
+from shardkv.client.core.in_doubt import Barrier, InDoubtWrites, RangeDelete, UnresolvedWrite
 from shardkv.client.core.limits import LimitLearner
 from shardkv.client.core.operation_table import OperationTable
 from shardkv.client.core.operations import (
@@ -38,7 +39,6 @@ from shardkv.client.core.operations import (
     TransactionOperation,
     WaitCause,
 )
-from shardkv.client.core.orphans import Barrier, Orphans, RangeDelete, UnresolvedWrite
 from shardkv.client.core.runtime import forks
 from shardkv.client.core.runtime.restarting import RestartingTask
 from shardkv.client.core.transport.direct import DirectPath
@@ -98,7 +98,7 @@ class ClerkCore:
         self.limits = LimitLearner(dialer, self._shard_map)
         clerk_id = self._clerk_id = rng.randbytes(16)
         self.operations = OperationTable(clerk_id, self.loop.time, lambda *each: self.dispatcher.reroute(*each))
-        self.orphans = Orphans(self.operations)
+        self.in_doubt = InDoubtWrites(self.operations)
         self.clocks = GroupClocks(self.loop.time)
         self._overflow = Overflow(
             MAX_OUTSTANDING, self.operations.outstanding, self.locate, self.clocks.unreachable
@@ -154,9 +154,9 @@ class ClerkCore:
             # Blocking callers have sent these from their own threads. They began earlier, so order them first.
             self.direct.link()
         if (
-            (type(operation) is not Operation or self.orphans.wide_writes)
+            (type(operation) is not Operation or self.in_doubt.wide_writes)
             and traffic_class == WRITE_TRAFFIC
-            and self._hold_behind_orphans(operation)
+            and self._hold_behind_in_doubt_writes(operation)
         ):
             return
         operations.add(operation, traffic_class)
@@ -169,50 +169,50 @@ class ClerkCore:
         else:
             self.dispatcher.route(operation, traffic_class)
 
-    def _hold_behind_orphans(self, operation: Operation) -> bool:
+    def _hold_behind_in_doubt_writes(self, operation: Operation) -> bool:
         """Take a new write or barrier unless it can be routed now, and return whether it was taken."""
         may_overtake = (
             isinstance(operation, TransactionOperation)
             and bool(self.reservations.active)
             and self.reservations.may_overtake(operation.body)
         )
-        orphans = self.orphans.ahead_of(operation, may_overtake)
+        in_doubt = self.in_doubt.ahead_of(operation, may_overtake)
         if isinstance(operation, RangeDelete):
-            self.orphans.add_wide_write(operation, [operation.span])
-        if not orphans and isinstance(operation, Barrier):
+            self.in_doubt.add_wide_write(operation, [operation.span])
+        if not in_doubt and isinstance(operation, Barrier):
             assert operation.waiter is not None
             operation.waiter.set_result((Status.OK, b""))
             return True
-        if not orphans:
+        if not in_doubt:
             return False
         self.operations.add(operation, READ_TRAFFIC if isinstance(operation, Barrier) else WRITE_TRAFFIC)
         if isinstance(operation, TransactionOperation):
             operation.link(self.operations.last_writes)
-        self.orphans.hold(operation, orphans)
+        self.in_doubt.hold(operation, in_doubt)
         self.deadlines.start()
         if self._router.config is None:
             self.load_map()
         return True
 
-    def may_have_orphans(self, keys: Collection[bytes], spans: Collection[Span]) -> bool:
+    def may_have_in_doubt_writes(self, keys: Collection[bytes], spans: Collection[Span]) -> bool:
         """Return False only if a `Barrier` would pass at once. Any thread may call this."""
         if not keys and not spans:
             return False
         # An attempt enters the table before it leaves `attempts`, so this order misses none.
         if self.direct is not None and any(attempt.is_cancelled for attempt in list(self.direct.attempts)):
             return True
-        return self.orphans.may_exist(keys, spans)
+        return self.in_doubt.may_exist(keys, spans)
 
     def unresolved_writes(self) -> list[UnresolvedWrite]:
         """Return the writes that may still take effect. The core's event loop must have ended."""
-        return self._unresolved_at_close or self.orphans.unresolved()
+        return self._unresolved_at_close or self.in_doubt.unresolved()
 
     def adopt(self, writes: Iterable[UnresolvedWrite]) -> None:
         """Find out the outcomes of an earlier core's writes, and keep later calls behind them."""
         for claim, spans in writes:
             query = OutcomeQuery(claim, self.loop.time() + ABANDON_SECONDS, DETACHED)
             self.operations.add(query, WRITE_TRAFFIC)
-            self.orphans.add_wide_write(query, spans)
+            self.in_doubt.add_wide_write(query, spans)
             self.deadlines.start()
             self.load_map()
 
@@ -373,7 +373,7 @@ class ClerkCore:
         is_stuck = first.waiter is DETACHED
         if isinstance(first, TransactionOperation) and first.two_phase is not None:
             is_stuck = self.loop.time() - first.two_phase.began_at >= stuck_seconds
-        if is_stuck or is_cut_off or first.cause is WaitCause.LOCKED_KEY or commit in self.orphans.held:
+        if is_stuck or is_cut_off or first.cause is WaitCause.LOCKED_KEY or commit in self.in_doubt.held:
             self.operations.fail(commit, make_error())
 
     def is_cut_off(self, commit: TransactionOperation) -> bool:
@@ -391,7 +391,7 @@ class ClerkCore:
         if self.direct is not None and self.direct.attempts:
             self.direct.take_over_cancelled()
         self._overflow.forget_counts()
-        released = self.orphans.release()
+        released = self.in_doubt.release()
         if self._router.config is not None:  # Otherwise they are routed once the map is loaded.
             self.dispatcher.route_all(released)
 
@@ -463,5 +463,5 @@ class ClerkCore:
         self.clocks.observe(CONTROLLER, self._controller.clock_ms)
         self._dialer.cluster = self._controller.cluster
         self.dispatcher.route_all(
-            [each for each in self.operations.outstanding if each not in self.orphans.held]
+            [each for each in self.operations.outstanding if each not in self.in_doubt.held]
         )

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from math import inf
 from random import Random
 
+from shardkv.client.core.in_doubt import HELD_REASON
 from shardkv.client.core.operation_table import OperationTable, log
 from shardkv.client.core.operations import (
     DETACHED,
@@ -14,7 +15,6 @@ from shardkv.client.core.operations import (
     Operation,
     WaitCause,
 )
-from shardkv.client.core.orphans import HELD_REASON
 from shardkv.client.core.requests import quoted
 from shardkv.client.core.transport.dispatcher import Dispatcher
 from shardkv.client.core.transport.router import Router

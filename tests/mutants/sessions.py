@@ -5,9 +5,9 @@ from collections.abc import Iterator
 import pytest
 
 from shardkv import shardkv_pb2 as kv
+from shardkv.client.core.in_doubt import InDoubtWrites
 from shardkv.client.core.operation_table import OperationTable
 from shardkv.client.core.operations import BULK_LANE, Operation
-from shardkv.client.core.orphans import Orphans
 from shardkv.client.core.requests import ScanPager
 from shardkv.client.core.transport.batcher import Batcher
 from shardkv.client.core.transport.replies import ReplyHandler
@@ -179,8 +179,8 @@ def a_later_write_does_not_wait(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Operation, "may_send_or_block", lambda self, frame=-1: True)
 
 
-def a_later_call_does_not_wait_for_an_orphan(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Orphans, "ahead_of", lambda self, write, may_overtake: [])
+def a_later_call_does_not_wait_for_an_in_doubt_write(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(InDoubtWrites, "ahead_of", lambda self, write, may_overtake: [])
 
 
 def writes_are_ordered_only_within_a_lane(patch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ from shardkv.client._sync import driver
 from shardkv.state import deduplication as kept_records
 from shardkv.wire.kv import frames
 from tests.client.coordination import test_blocking_locks, test_locks
-from tests.client.core import test_frames_that_get_lost, test_order_of_writes, test_orphans
+from tests.client.core import test_frames_that_get_lost, test_in_doubt_writes, test_order_of_writes
 from tests.client.one_group import OneGroup
 from tests.client.txn import test_transaction_bodies as bodies
 from tests.cluster import test_replaced_members as replaced
@@ -425,8 +425,8 @@ MUTANTS: dict[Patch, Finder] = {
     sessions.a_later_write_does_not_wait: invariant(
         test_order_of_writes.test_writes_of_one_clerk_to_a_key_end_in_order, 0
     ),
-    sessions.a_later_call_does_not_wait_for_an_orphan: invariant(
-        test_orphans.test_a_delayed_write_does_not_land_after_a_later_call, "put", False
+    sessions.a_later_call_does_not_wait_for_an_in_doubt_write: invariant(
+        test_in_doubt_writes.test_a_delayed_write_does_not_land_after_a_later_call, "put", False
     ),
     sessions.writes_are_ordered_only_within_a_lane: walk(cluster_scenario, 60),
     sessions.the_journal_has_an_item_for_each_write: invariant(

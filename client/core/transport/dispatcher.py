@@ -11,6 +11,7 @@ from random import Random
 
 from shardkv.client.core.commit.coordinator import Coordinator
 from shardkv.client.core.commit.turns import ReservationClient
+from shardkv.client.core.in_doubt import RangeDelete
 from shardkv.client.core.limits import LimitLearner
 from shardkv.client.core.operation_table import OperationTable
 from shardkv.client.core.operations import (
@@ -35,7 +36,6 @@ from shardkv.client.core.operations import (
     OutcomeQuery,
     TransactionOperation,
 )
-from shardkv.client.core.orphans import RangeDelete
 from shardkv.client.core.transport.batcher import Batcher, LoadBatcher
 from shardkv.client.core.transport.flow_control import PauseDetector
 from shardkv.client.core.transport.lanes import TTL_KINDS, LaneSelector, update_lane

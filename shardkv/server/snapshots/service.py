@@ -3,7 +3,7 @@
 Safety depends only on the log. `state/barriers.py` defines a barrier, which *stands* from its log entry until
 its release. What the leader keeps in memory here only affects liveness: who may raise a barrier next
 (`budget.py`), and when a barrier's time is up. A standing barrier that this leader does not *hold* for a clerk
-is an *orphan*, and is released at once. That covers a timeout, a clerk that gave up, and the barriers of an
+is *orphaned*, and is released at once. That covers a timeout, a clerk that gave up, and the barriers of an
 earlier leader.
 """
 
@@ -230,7 +230,7 @@ class SnapshotService(Service):
             reply = await self._propose(request)
         finally:
             self._opening.pop(id, None)
-            self.on_state_change()  # If the entry was not logged, its barrier is an orphan now.
+            self.on_state_change()  # If the entry was not logged, its barrier is orphaned now.
         if id in self.store.open:
             self.store.open[id].owner = owner
             self._budget.discard(id)
@@ -262,13 +262,13 @@ class SnapshotService(Service):
         self._stop_holding(id)
         self.on_state_change()
 
-    # ---- Orphans
+    # ---- Orphaned barriers
 
     def on_state_change(self) -> None:
-        if self._releasing is None and self._orphans():
-            self._releasing = self._loop.create_task(self._release_orphans())
+        if self._releasing is None and self._orphaned_barriers():
+            self._releasing = self._loop.create_task(self._release_orphaned_barriers())
 
-    def _orphans(self) -> dict[Index, bytes]:
+    def _orphaned_barriers(self) -> dict[Index, bytes]:
         """The snapshot ids of the barriers that this replica must release, by log index."""
         if not self._replica.is_leader:
             return {}
@@ -286,10 +286,10 @@ class SnapshotService(Service):
         # Until the report, the barrier's index is unknown. Afterwards, any other barrier of that id is older.
         return held.report is None or held.report.index == index
 
-    async def _release_orphans(self) -> None:
+    async def _release_orphaned_barriers(self) -> None:
         try:
-            while orphans := self._orphans():
-                releases = (SnapshotRequest(Action.CLOSE, id, NO_KEYS, index) for index, id in orphans.items())
+            while orphaned := self._orphaned_barriers():
+                releases = (SnapshotRequest(Action.CLOSE, id, NO_KEYS, index) for index, id in orphaned.items())
                 results = await asyncio.gather(*map(self._release, releases))
                 if not all(results):
                     await asyncio.sleep(self._options.retry_seconds)

@@ -97,9 +97,9 @@ class ClerkDoor(Door):
         else:
             self.end(call)
 
-    def must_follow(self, call: Call, orphaned_at: float) -> bool:
+    def must_follow(self, call: Call, in_doubt_since: float) -> bool:
         """The writes of a call that has ended precede each later write, range delete and transaction."""
-        return orphaned_at < call.began and (call.is_write or call.name in TRANSACTIONS)
+        return in_doubt_since < call.began and (call.is_write or call.name in TRANSACTIONS)
 
     def follow_earlier_writes(self, call: Call, holds_back_later: bool = True) -> None:
         """guarantees.md: a clerk's writes to one key "take effect in the order of the calls"."""

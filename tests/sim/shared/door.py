@@ -34,7 +34,7 @@ class Door:
         self.name, self.user = name, user
         self.rng, self.history, self.draws = run.rng, run.history, run.draws
         self._run = run
-        self._orphans: dict[Call, float] = {}  # The writes of unknown outcome, with the ends of their calls.
+        self._in_doubt: dict[Call, float] = {}  # The writes of unknown outcome, with the ends of their calls.
 
     def actions(self) -> dict[Callable[[], Awaitable[None]], float]:
         """What a caller does, with the usual weights."""
@@ -56,27 +56,27 @@ class Door:
         self.history.calls.append(call)
         return call
 
-    def must_follow(self, call: Call, orphaned_at: float) -> bool:
+    def must_follow(self, call: Call, in_doubt_since: float) -> bool:
         """Whether a write whose call has ended at that time cannot take effect after `call` on its keys."""
         return False
 
-    def _follow_orphans(self, call: Call) -> None:
+    def _follow_in_doubt_writes(self, call: Call) -> None:
         keys = {each.key for each in call.operations}
         earlier = [
-            orphan
-            for orphan, ended in self._orphans.items()
+            write
+            for write, ended in self._in_doubt.items()
             if self.must_follow(call, ended)
-            and any(each.key in keys and each.kind not in READS for each in orphan.operations)
+            and any(each.key in keys and each.kind not in READS for each in write.operations)
         ]
         call.after = list(dict.fromkeys([*call.after, *earlier]))
-        self.history.counts["calls behind an orphan"] += bool(earlier) and call.outcome is DONE
+        self.history.counts["calls behind an in-doubt write"] += bool(earlier) and call.outcome is DONE
         if call.outcome is UNKNOWN:
-            self._orphans[call] = self.history.now()
+            self._in_doubt[call] = self.history.now()
 
     def end(self, call: Call, outcome: Outcome = DONE) -> None:
         call.outcome = outcome
         call.ended = inf if outcome is UNKNOWN else self.history.now()
-        self._follow_orphans(call)
+        self._follow_in_doubt_writes(call)
         check_permissions(call, self.user)
         self.history.counts[f"calls: {outcome.value}"] += 1
         self.history.counts[f"calls through {self.name}"] += outcome is DONE

@@ -139,7 +139,7 @@ class RedisDoor(Door):
 
     async def _connect(self) -> None:
         self._socket = self.rng.choice(self._proxies).connect()
-        self._orphans.clear()
+        self._in_doubt.clear()
         if self.user.login is not None:
             assert await self.send([("AUTH", self.user.name, self.user.login.token)]) == ["+OK"]
         if self._protocol == 3:
@@ -167,7 +167,7 @@ class RedisDoor(Door):
             outcome = NO_EFFECT
         self.end(call, outcome)
 
-    def must_follow(self, call: Call, orphaned_at: float) -> bool:
+    def must_follow(self, call: Call, in_doubt_since: float) -> bool:
         """A connection's calls end in the order of its commands, so even those of one pipeline must follow."""
         return call.is_write or call.name == "MULTI"
 
@@ -347,7 +347,7 @@ class RedisDoor(Door):
             self.end(call, NO_EFFECT)
         else:
             self.end(call, UNKNOWN if was_unknown else outcome_of(reply))
-            self._orphans.pop(call, None)  # Its earlier attempts may have used other connections.
+            self._in_doubt.pop(call, None)  # Its earlier attempts may have used other connections.
 
     async def multi_with_conditions(self) -> None:
         """Only the replies show which conditions have held."""

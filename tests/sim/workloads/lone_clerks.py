@@ -68,7 +68,7 @@ class LoneClerk(AsyncShardClerk):
         self.direct = core.direct = DirectPath(
             core.dispatcher,
             core.deadlines,
-            core.orphans,
+            core.in_doubt,
             rng.randbytes(16),
             (),
             open_stream,

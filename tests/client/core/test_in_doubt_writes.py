@@ -12,8 +12,8 @@ from shardkv import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, Permissio
 from shardkv.client._async import driver as async_driver
 from shardkv.client._sync import driver
 from shardkv.client.core.commit.coordinator import Coordinator
+from shardkv.client.core.in_doubt import InDoubtWrites
 from shardkv.client.core.operations import WRITE_TRAFFIC, TransactionOperation
-from shardkv.client.core.orphans import Orphans
 from shardkv.client.core.runtime.waiting import Wakeup
 from shardkv.client.core.span_index import SpanIndex
 from shardkv.wire.calls import Code
@@ -160,7 +160,7 @@ async def test_a_transaction_is_still_followed_after_the_program_has_cancelled_a
 
 @in_world(**TWO_GROUPS)
 async def test_a_commit_is_not_sent_if_its_call_has_ended_before_the_core_gets_it(world):
-    """A thread's next transaction sees no orphan while that commit is still on its way to the core."""
+    """A thread's next transaction sees no in-doubt write while that commit is still on its way to the core."""
     await world.wait_for_levels()
     clerk, loop = world.clerk(), asyncio.get_running_loop()
     await clerk.atomic().put(KEY, "first").put(FAR_KEY, "").commit()
@@ -179,8 +179,8 @@ async def test_a_call_that_reads_no_key_needs_no_barrier_beside_a_range_delete(w
     hold_requests(world, lambda frame: FAR_KEY not in [key for _, _, key, _ in operations(frame)])
     with pytest.raises(OutcomeUnknown):
         await clerk.delete_range(None, None)
-    assert clerk._core.may_have_orphans([KEY.encode()], ())
-    assert not clerk._core.may_have_orphans((), ())
+    assert clerk._core.may_have_in_doubt_writes([KEY.encode()], ())
+    assert not clerk._core.may_have_in_doubt_writes((), ())
 
 
 @in_world(**TWO_GROUPS)
@@ -262,7 +262,7 @@ def test_a_new_event_loop_follows_the_writes_that_an_ended_one_has_left():
 
 
 def counting_checks():
-    return patch.object(Orphans, "_is_orphan", autospec=True, side_effect=Orphans._is_orphan)
+    return patch.object(InDoubtWrites, "_is_in_doubt", autospec=True, side_effect=InDoubtWrites._is_in_doubt)
 
 
 def test_a_repeated_batch_checks_only_the_inherited_writes_to_its_own_keys():

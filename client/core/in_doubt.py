@@ -1,12 +1,13 @@
-"""Keeps a clerk's later calls behind its *orphans*: writes that may take effect after their call has ended.
+"""Keeps a clerk's later calls behind its *in-doubt writes*, which may take effect after their call has ended.
 
 The promise is this: once a call has ended, even by an error or a cancellation, its writes never take effect
 after a later write, range delete or transaction of the clerk on those keys. Plain reads never wait.
 
-An orphan stays in the `OperationTable` until the servers have reported its outcome. The chain of writes at
-each key (`operations.py`) already keeps later writes to that key behind it. This module covers the remainder:
+An in-doubt write stays in the `OperationTable` until the servers have reported its outcome. The chain of writes
+at each key (`operations.py`) already keeps later writes to that key behind it. This module covers the
+remainder:
 
-    the orphan is             the later call                           how it waits
+    the in-doubt write is     the later call                           how it waits
     a page of a range delete  writes a key in that range               the write is held
     any write                 commits a transaction that has read it   the commit is held
     any write                 reads in a transaction, deletes a range  it first submits a held `Barrier`
@@ -41,7 +42,7 @@ class RangeDelete(Operation):
 
 
 class Barrier(Operation):
-    """An operation that is never sent. It succeeds once the orphans at its keys and ranges have finished."""
+    """An operation that is never sent. It succeeds once its keys and ranges have no in-doubt write."""
 
     __slots__ = ("keys", "spans")
 
@@ -62,15 +63,15 @@ def _spans_of_keys(keys: Iterable[bytes]) -> list[Span]:
     return [(key, key + b"\0") for key in keys]
 
 
-class Orphans:
-    """Finds the orphans that an operation must wait for, and holds it until they have ended."""
+class InDoubtWrites:
+    """Finds the in-doubt writes that an operation must wait for, and holds it until they have ended."""
 
     def __init__(self, operations: OperationTable) -> None:
         self._operations = operations
         # The writes that the chains of single keys do not cover, with the ranges that they may change.
         self.wide_writes: dict[Operation, Sequence[Span]] = {}
         self._wide_index = SpanIndex[Operation]()  # It has the same writes and ranges.
-        self.held: dict[Operation, list[Operation]] = {}  # Each has the orphans that it waits for.
+        self.held: dict[Operation, list[Operation]] = {}  # Each has the in-doubt writes that it waits for.
         self._disowned: set[Operation] = set()  # Their waiters still wait, but the program's calls have ended.
 
     def add_wide_write(self, write: Operation, spans: Sequence[Span]) -> None:
@@ -80,24 +81,24 @@ class Orphans:
             self._wide_index.add(span, write)
 
     def disown(self, keys: Iterable[bytes]) -> None:
-        """Count the unfinished writes to these keys as orphans, because a call no longer waits for them."""
+        """Count the unfinished writes to these keys as in doubt, because a call no longer waits for them."""
         for key in keys:
             self._disowned.update(self._writes_to(key))
 
     def may_exist(self, keys: Collection[bytes], spans: Collection[Span]) -> bool:
-        """Return False only if no orphan touches these keys or ranges. Any thread may call this."""
+        """Return False only if no in-doubt write touches these keys or ranges. Any thread may call this."""
         if self.wide_writes:  # Only the core's event loop may read their index.
             return True
         return not self._operations.last_writes.keys().isdisjoint(keys) or bool(self._written_keys_in(spans))
 
-    def keys_with_orphans(self, keys: Collection[bytes]) -> set[bytes]:
+    def keys_with_in_doubt_writes(self, keys: Collection[bytes]) -> set[bytes]:
         """Return those of the keys for which a transaction's read would wait."""
         if not self.may_exist(keys, ()):
             return set()
         return {key for key in keys if self._at([key], ()) or self._wide_at([key], ())}
 
     def ahead_of(self, write: Operation, may_overtake: bool) -> list[Operation]:
-        """Return the orphans that a new write must wait for, apart from those that its chains cover.
+        """Return the in-doubt writes that a new write must wait for, apart from those that its chains cover.
 
         `may_overtake` means that it is a commit which does not wait in its chains.
         """
@@ -110,20 +111,20 @@ class Orphans:
         found = self._at([*keys, *write.written] if may_overtake else keys, spans)
         return found + self._wide_at([*keys, *write.written], spans) if self.wide_writes else found
 
-    def hold(self, operation: Operation, orphans: list[Operation]) -> None:
+    def hold(self, operation: Operation, in_doubt: list[Operation]) -> None:
         """Hold an outstanding operation, which must not be routed until `release` returns it."""
         operation.reason = HELD_REASON
-        self.held[operation] = orphans
+        self.held[operation] = in_doubt
 
     def release(self) -> list[Operation]:
         """Forget the finished writes, complete the barriers that may pass, and return the writes to route."""
         self._disowned = {write for write in self._disowned if write.waiter is not None}
         self._forget_finished_wide_writes()
         released: list[Operation] = []
-        for operation, orphans in list(self.held.items()):
-            while orphans and orphans[-1].waiter is None:
-                orphans.pop()
-            if orphans and operation.waiter is not None:
+        for operation, in_doubt in list(self.held.items()):
+            while in_doubt and in_doubt[-1].waiter is None:
+                in_doubt.pop()
+            if in_doubt and operation.waiter is not None:
                 continue
             del self.held[operation]
             operation.reason = ""
@@ -149,7 +150,7 @@ class Orphans:
             for span in self.wide_writes.pop(write):
                 self._wide_index.remove(span, write)
 
-    def _is_orphan(self, write: Operation) -> bool:
+    def _is_in_doubt(self, write: Operation) -> bool:
         return write.waiter is not None and (write.has_outlived_its_call() or write in self._disowned)
 
     def _writes_to(self, key: bytes) -> list[Operation]:
@@ -166,7 +167,7 @@ class Orphans:
 
     def _at(self, keys: Iterable[bytes], spans: Collection[Span]) -> list[Operation]:
         writes = [write for key in (*keys, *self._written_keys_in(spans)) for write in self._writes_to(key)]
-        return list(filter(self._is_orphan, writes))
+        return list(filter(self._is_in_doubt, writes))
 
     def _wide_at(self, keys: Collection[bytes], spans: Collection[Span]) -> list[Operation]:
         if not self.wide_writes:
@@ -174,4 +175,4 @@ class Orphans:
         writes = {
             write: None for span in (*_spans_of_keys(keys), *spans) for write in self._wide_index.find(span)
         }
-        return list(filter(self._is_orphan, writes))
+        return list(filter(self._is_in_doubt, writes))
