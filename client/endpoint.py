@@ -58,7 +58,7 @@ class ClerkBase:
         self._tls, self._login = tls, login
         self._user = login.name if isinstance(login, Login) else ""
 
-    def _add_user_to_claim(self, unknown: OutcomeUnknown) -> None:
+    def _add_user_to_handle(self, unknown: OutcomeUnknown) -> None:
         """Record in the error's claim which user ran the transaction."""
         if unknown.claim is not None:
             unknown.claim = replace(unknown.claim, user=self._user)

@@ -355,7 +355,7 @@ def as_outcome_unknown(error: ShardKVError) -> OutcomeUnknown:
     return unknown
 
 
-def claim_of(unknown: Claim | OutcomeUnknown, user: str) -> Claim:
+def outcome_handle_of(unknown: Claim | OutcomeUnknown, user: str) -> Claim:
     """Return the claim that `user` wants to settle. Raises TypeError, ValueError or PermissionDenied."""
     claim = unknown.claim if isinstance(unknown, OutcomeUnknown) else unknown
     if not isinstance(claim, Claim | None):

@@ -432,15 +432,17 @@ class ControllerClient:
                 return reply
             is_first = False
 
-    async def claim(self, gid: Gid, incarnation: Incarnation, joined: int, timeout: float) -> pb.AdminReply:
-        """Claim a join for an incarnation of a group (`machine.py::Claims`).
+    async def register_join(
+        self, gid: Gid, incarnation: Incarnation, joined: int, timeout: float
+    ) -> pb.AdminReply:
+        """Register a join for an incarnation of a group (`machine.py::JoinRecords`).
 
         `joined` is the configuration of the join, or 0 for the first possible one.
 
         The reply has the join's configuration. Idempotent. Raises AdminRefused, ControllerUnavailable.
         """
-        claim = pb.Claim(gid=gid, incarnation=incarnation, joined=joined)
-        reply = pb.AdminReply.FromString(await self.call("ctl.claim", claim, timeout))
+        record = pb.Claim(gid=gid, incarnation=incarnation, joined=joined)
+        reply = pb.AdminReply.FromString(await self.call("ctl.claim", record, timeout))
         if reply.refusal:
             raise AdminRefused(reply.refusal, reply.message, reply.num)
         return reply
@@ -458,7 +460,7 @@ class ControllerClient:
         return config
 
     async def query_groups(self, timeout: float) -> Config:
-        """The number, groups and claims of the latest configuration, linearizably, but not its shards.
+        """The number, groups and incarnations of the latest configuration, linearizably, but not its shards.
 
         Raises ControllerUnavailable.
         """
@@ -481,15 +483,15 @@ class ControllerClient:
         return (await self._query_without_shards(timeout)).claims
 
     async def incarnations(self, timeout: float) -> set[tuple[Gid, Incarnation]]:
-        """All incarnations that have ever claimed a join, linearizably. Raises ControllerUnavailable."""
-        return {(claim.gid, claim.incarnation) for claim in await self.joins(timeout) if claim.incarnation}
+        """All incarnations that have ever registered a join, linearizably. Raises ControllerUnavailable."""
+        return {(record.gid, record.incarnation) for record in await self.joins(timeout) if record.incarnation}
 
     async def lost_joins(self, timeout: float) -> set[tuple[Gid, int]]:
-        """The joins of all groups whose data is lost (`machine.py::Claims`).
+        """The joins of all groups whose data is lost (`machine.py::JoinRecords`).
 
         A join never leaves this set. Raises ControllerUnavailable.
         """
-        return {(claim.gid, claim.joined) for claim in await self.joins(timeout) if claim.lost}
+        return {(record.gid, record.joined) for record in await self.joins(timeout) if record.lost}
 
     async def changes(
         self, since: int, wait: float, timeout: float, limit: int = 0, *, is_firm: bool = False

@@ -93,7 +93,7 @@ def config_to_pb(config: Config, without_shards: bool = False) -> pb.Config:
     )
     for gid in sorted(config.groups):
         group = group_to_pb(config.groups[gid])
-        group.incarnation = config.claims.get(gid, 0)
+        group.incarnation = config.incarnations.get(gid, 0)
         message.groups.append(group)
     return message
 
@@ -106,18 +106,18 @@ def decode_config(message: pb.Config) -> Steps[Config]:
     if len(shards) > ITEMS_PER_STEP:
         yield  # Indexing the shards and checking them are the two longest steps.
     config.check()
-    config.claims = _claims_in(message)
+    config.incarnations = _incarnations_in(message)
     config.retention = retention_in(message)
     return config
 
 
 def groups_from_pb(message: pb.Config) -> Config:
-    """Like `decode_config`, but at once, and with only the number, the groups and their claims."""
+    """Like `decode_config`, but at once, and with only the number, the groups and their incarnations."""
     groups = {group.gid: group_from_pb(group) for group in message.groups}
-    return Config(message.num, groups, claims=_claims_in(message))
+    return Config(message.num, groups, incarnations=_incarnations_in(message))
 
 
-def _claims_in(message: pb.Config) -> dict[int, int]:
+def _incarnations_in(message: pb.Config) -> dict[int, int]:
     return {group.gid: group.incarnation for group in message.groups if group.incarnation}
 
 

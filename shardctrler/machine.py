@@ -2,9 +2,9 @@
 the same log.
 
 The state is the shard map with its whole history, the accounts, the balancer's state (`balance/state.py`), and
-which group was meant whenever a group number joined the map (`Claims`). Client sessions deduplicate retries
-(Raft thesis §6.3), so a request is applied exactly once. A request that is invalid in the current state gets a
-rejection as its reply.
+which group was meant whenever a group number joined the map (`JoinRecords`). Client sessions deduplicate
+retries (Raft thesis §6.3), so a request is applied exactly once. A request that is invalid in the current state
+gets a rejection as its reply.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -98,7 +98,7 @@ class ControllerMachine(InMemoryMachine):
         self._next_shard = 2
         self._sessions: dict[bytes, SessionEntry] = {}
         self._last_addresses: dict[Gid, Group] = {}  # This includes the groups that have left.
-        self._claims = Claims()
+        self._join_records = JoinRecords()
         self._prepared: PreparedChange | None = None  # It is valid only for the next entry.
 
     # ---- Queries
@@ -125,7 +125,7 @@ class ControllerMachine(InMemoryMachine):
     @property
     def lost_groups(self) -> set[Gid]:
         """The groups whose data an admin has declared lost."""
-        return set(self._claims.lost_groups)
+        return set(self._join_records.lost_groups)
 
     @property
     def level_hold_end_ms(self) -> int:
@@ -162,11 +162,11 @@ class ControllerMachine(InMemoryMachine):
         left = {gid for change in self.history.group_changes_after(at_ms) for gid in change.left}
         return {gid for gid in left if gid in self._last_addresses and gid not in self.config.groups}
 
-    def claims(self) -> list[pb.Claim]:
+    def join_records(self) -> list[pb.Claim]:
         """Each time that a group has joined the map, with the random number that identifies that group."""
         return [
             pb.Claim(gid=gid, joined=join.num, incarnation=join.incarnation, lost=join.is_lost)
-            for gid, join in self._claims
+            for gid, join in self._join_records
         ]
 
     def will_execute(self, request: pb.AdminRequest, now_ms: int) -> bool:
@@ -178,10 +178,10 @@ class ControllerMachine(InMemoryMachine):
     def is_history_of(self, group: pb.Claim, since: int) -> bool:
         """Whether the group has followed our history of the map, and no other, up to configuration `since`.
 
-        Each join is claimed by one incarnation, and no other history has the same claims. So the claims are the
-        identity of the controllers' history.
+        Each join is registered by one incarnation, and no other history has the same registrations. So the
+        registrations are the identity of the controllers' history.
         """
-        join = self._claims.join_of(group.gid, group.joined)
+        join = self._join_records.join_of(group.gid, group.joined)
         if join is None or join.is_lost or join.incarnation not in (ANY_INCARNATION, group.incarnation):
             return False
         if self.in_doubt:
@@ -192,23 +192,23 @@ class ControllerMachine(InMemoryMachine):
 
     def has_lost(self, group: pb.Claim) -> bool:
         """Whether an admin has declared all disks of this group lost. That is permanent."""
-        join = self._claims.join_of(group.gid, group.joined)
+        join = self._join_records.join_of(group.gid, group.joined)
         return join is not None and join.is_lost
 
-    def awaits_claim(self, group: pb.Claim) -> bool:
-        """Whether the group has claimed a join of this history, but the history lacks that claim.
+    def awaits_registration(self, group: pb.Claim) -> bool:
+        """Whether the group has registered a join of this history, but the history lacks that registration.
 
-        Either the group did not reply when the map was rebuilt, or `shardkv recover` has lost the claim.
+        Either the group did not reply when the map was rebuilt, or `shardkv recover` has lost the registration.
         """
-        join = self._claims.join_of(group.gid, group.joined)
+        join = self._join_records.join_of(group.gid, group.joined)
         if join is None or join.is_lost:
             return False
         return join.incarnation == ANY_INCARNATION or (self.in_doubt and not join.incarnation)
 
     @property
-    def has_claims(self) -> bool:
+    def has_registrations(self) -> bool:
         """Whether any group has ever followed this history."""
-        return any(join.incarnation for joins in self._claims.joins.values() for join in joins)
+        return any(join.incarnation for joins in self._join_records.joins.values() for join in joins)
 
     # ---- Applying entries
 
@@ -266,8 +266,8 @@ class ControllerMachine(InMemoryMachine):
                     return self._rebuild(request.rebuild, request.user)
                 case "loss":
                     return self._apply_loss(request.loss, request.user)
-                case "claim":  # A claim is idempotent.
-                    return self._claim(request.claim)
+                case "claim":  # A registration is idempotent.
+                    return self._register_join(request.claim)
                 case _:
                     return self._apply_once(request)
         except AdminRejection as rejected:
@@ -415,17 +415,17 @@ class ControllerMachine(InMemoryMachine):
             refusal=refusal or "", message=message, num=self.config.num, clock_ms=self.clock_ms
         ).SerializeToString()
 
-    def _claim(self, claim: pb.Claim) -> bytes:
+    def _register_join(self, record: pb.Claim) -> bytes:
         """Record which incarnation a join belongs to. No shard moves, so there is no new configuration."""
-        joined = self._claims.claim(claim.gid, claim.incarnation, claim.joined)
-        self._copy_claim_to_config(claim.gid)
+        joined = self._join_records.register(record.gid, record.incarnation, record.joined)
+        self._copy_incarnation_to_config(record.gid)
         return pb.AdminReply(num=joined).SerializeToString()
 
-    def _copy_claim_to_config(self, gid: Gid) -> None:
-        """Copy the claim of a group's last join into the configuration, if the group is in it."""
-        holder = self._claims.holder(gid)
+    def _copy_incarnation_to_config(self, gid: Gid) -> None:
+        """Copy the incarnation of a group's last join into the configuration, if the group is in it."""
+        holder = self._join_records.holder(gid)
         if holder and gid in self.config.groups:
-            self.config.claims[gid] = holder
+            self.config.incarnations[gid] = holder
 
     def _rebuild(self, rebuild: pb.Rebuild, user: str) -> bytes:
         """Replace the map and its history as planned in `recovery/rebuild.py`. A rejection changes nothing."""
@@ -439,11 +439,11 @@ class ControllerMachine(InMemoryMachine):
         last = change_from_pb(rebuild.changes[-1])
         self.config.groups = {group.gid: group for group in last.joined + last.readdressed}
         self._last_addresses |= self.config.groups
-        self._claims = Claims()
-        self.config.claims = {}
-        for claim in rebuild.claims:
-            self._claims.joins.setdefault(claim.gid, []).append(Join(claim.joined, claim.incarnation))
-            self._copy_claim_to_config(claim.gid)
+        self._join_records = JoinRecords()
+        self.config.incarnations = {}
+        for record in rebuild.claims:
+            self._join_records.joins.setdefault(record.gid, []).append(Join(record.joined, record.incarnation))
+            self._copy_incarnation_to_config(record.gid)
         self._next_shard = rebuild.next_shard
         self.auto.keep_only(self.config.by_id.keys())
         self.auto.redistributed_num = self.config.num
@@ -485,8 +485,8 @@ class ControllerMachine(InMemoryMachine):
             if change.reassigned:
                 self.auto.keep_only(self.config.by_id.keys())
             self.nodes.record_leave(change.left, len(self.config.groups), is_forced=True)
-        for claim in loss.lost:
-            self._claims.mark_lost(claim.gid, claim.joined)
+        for record in loss.lost:
+            self._join_records.mark_lost(record.gid, record.joined)
         return self._reply()
 
     def _plan_accounts(self, request: pb.AdminRequest) -> Accounts | None:
@@ -604,7 +604,8 @@ class ControllerMachine(InMemoryMachine):
     def export(self) -> Steps[pb.ExportedState]:
         """All that a backup needs of the controllers, as of before the first `yield`."""
         config = config_to_pb(self.config, without_shards=True)
-        config.claims.extend(self.claims())  # They identify the cluster even after all groups were replaced.
+        # They identify the cluster even after all groups were replaced.
+        config.claims.extend(self.join_records())
         state = pb.ExportedState(
             format=EXPORT_FORMAT,
             accounts=self.accounts.encode(),
@@ -655,7 +656,7 @@ class ControllerMachine(InMemoryMachine):
         for group in change.joined + change.readdressed:
             self._last_addresses[group.gid] = group
         for group in change.joined:
-            self._claims.add_join(group.gid, change.num)
+            self._join_records.add_join(group.gid, change.num)
         for shard in change.initial:
             self._next_shard = max(self._next_shard, shard.id + 1)
         if change.split is not None:
@@ -693,7 +694,7 @@ class ControllerMachine(InMemoryMachine):
             membership=self.membership,
             config=config_to_pb(self.config, without_shards=True),
             known=known,
-            claims=self.claims(),
+            claims=self.join_records(),
             accounts=self.accounts.encode(),
             auto=balancer_state_to_pb(replace(self.auto, operations=[])),
             level=self.level,
@@ -718,11 +719,11 @@ class ControllerMachine(InMemoryMachine):
         state = pb.State.FromString(bytes(other_fields))
         self.config = yield from decode_config(state.config)
         self._last_addresses = {group.gid: group_from_pb(group) for group in state.known}
-        for claim in state.claims:
-            self._claims.joins.setdefault(claim.gid, []).append(
-                Join(claim.joined, claim.incarnation, claim.lost)
+        for record in state.claims:
+            self._join_records.joins.setdefault(record.gid, []).append(
+                Join(record.joined, record.incarnation, record.lost)
             )
-        self._claims.lost_groups = {claim.gid for claim in state.claims if claim.lost}
+        self._join_records.lost_groups = {record.gid for record in state.claims if record.lost}
         assert self.config.num == len(self.history), "the map does not match its history"
         self.clock.restore(state.clock)
         self._next_shard = state.next_shard
@@ -749,7 +750,7 @@ class ControllerMachine(InMemoryMachine):
         self._next_shard = received._next_shard
         self._sessions = received._sessions
         self._last_addresses = received._last_addresses
-        self._claims = received._claims
+        self._join_records = received._join_records
         self._prepared = None
 
 
@@ -884,35 +885,36 @@ def _unpinned_shard(config: Config, auto: BalancerState, id: ShardId) -> Shard:
     return shard
 
 
-# ---- Claims of joins
+# ---- The records of joins
 #
 # The map identifies a group by its number, but a number can come back without its data: all disks of the group
 # were lost and its replicas start on new ones, or the group left and other replicas joined with its number. So
-# the replicated state of each group begins with a random number, its incarnation. A group claims a join by
+# the replicated state of each group begins with a random number, its incarnation. A group registers a join by
 # sending that number to the controllers, and the first to do so gets it. The outcome never changes, so a group
 # may log it and rely on it.
 #
 # A join is identified by the configuration that added the group to the map. The joins of one incarnation are
-# consecutive: once another incarnation has claimed a later join of the number, the earlier incarnation cannot
-# claim any more joins.
+# consecutive: once another incarnation has registered a later join of the number, the earlier incarnation
+# cannot register any more joins.
 
 
 # The placeholder incarnation of a group that did not reply when the map was rebuilt (`recovery/rebuild.py`).
-# Its join belongs to the first incarnation that claims it.
+# Its join belongs to the first incarnation that registers it.
 ANY_INCARNATION: Incarnation = (1 << 64) - 1
 
 
 @dataclass(slots=True)
 class Join:
-    """One join of a group, and the incarnation that has claimed it."""
+    """One join of a group, and the incarnation that has registered it."""
 
     num: int  # The configuration in which the group joined.
-    incarnation: Incarnation = 0  # It is 0 until the join is claimed.
-    is_lost: bool = False  # An admin has declared the group's data lost, so this join can no longer be claimed.
+    incarnation: Incarnation = 0  # It is 0 until the join is registered.
+    # An admin has declared the group's data lost, so this join can no longer be registered.
+    is_lost: bool = False
 
 
 @dataclass
-class Claims:
+class JoinRecords:
     """All joins of all groups, in the order of their configurations."""
 
     joins: dict[Gid, list[Join]] = field(default_factory=dict)
@@ -922,12 +924,12 @@ class Claims:
         """Record that the group joined in configuration `num`."""
         self.joins.setdefault(gid, []).append(Join(num))
 
-    def claim(self, gid: Gid, incarnation: Incarnation, num: int) -> int:
-        """Claim the join in configuration `num` for an incarnation. Returns that number.
+    def register(self, gid: Gid, incarnation: Incarnation, num: int) -> int:
+        """Register the join in configuration `num` for an incarnation. Returns that number.
 
-        `num` 0 requests the first join that the incarnation may claim: a group may have joined, left and joined
-        again before its replicas first started, and must still migrate out the shards of its first join. A
-        repeated claim gets the same result. Raises AdminRejection.
+        `num` 0 requests the first join that the incarnation may register: a group may have joined, left and
+        joined again before its replicas first started, and must still migrate out the shards of its first join.
+        A repeated registration gets the same result. Raises AdminRejection.
         """
         if not incarnation:
             raise AdminRejection(RejectionCode.BAD_REQUEST, "an incarnation must not be zero")
@@ -943,7 +945,7 @@ class Claims:
             return num
         if ours and not num:
             return ours[0]
-        # The joins of one incarnation are consecutive. So it may claim only those after another's last join,
+        # The joins of one incarnation are consecutive. So it may register only those after another's last join,
         # and none at all if its own joins lie before that one.
         foreign = [
             join for join in joins if join.is_lost or join.incarnation not in (0, ANY_INCARNATION, incarnation)
@@ -975,7 +977,7 @@ class Claims:
         return next((join for join in self.joins.get(gid, []) if join.num == num), None)
 
     def holder(self, gid: Gid) -> Incarnation:
-        """The incarnation that has claimed the group's last join; 0 if none has."""
+        """The incarnation that has registered the group's last join; 0 if none has."""
         joins = self.joins.get(gid)
         if not joins or joins[-1].incarnation == ANY_INCARNATION:
             return 0

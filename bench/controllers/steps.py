@@ -89,7 +89,7 @@ async def measure_commands(machine: ControllerMachine, scratch: Directory) -> No
         group.apply([Entry(group.applied.index + 1, 1, EntryKind.COMMAND, STAMP.pack(1, 0) + command)])
 
     apply_at_group(commands.begin(incarnation=1))
-    apply_at_group(commands.claimed(incarnation=1, joined=machine.config.num + 1))
+    apply_at_group(commands.registered(incarnation=1, joined=machine.config.num + 1))
     third = range(gid + 1, gid + 1 + gid // 3)
     operations: dict[str, dict[str, Any]] = {
         "a join of one group": {"join": join_of(range(gid, gid + 1))},

@@ -302,7 +302,9 @@ class ClerkCore:
             error: ShardKVError = ClerkClosed("the clerk was closed while the operation was outstanding")
             if self.operations.is_write(operation) and operation.sent:
                 error = as_outcome_unknown(error)
-                error.claim = operation.claim() if isinstance(operation, TransactionOperation) else None
+                error.claim = (
+                    operation.outcome_handle() if isinstance(operation, TransactionOperation) else None
+                )
             self.operations.fail(operation, error)
         self.dispatcher.close()
         await cancel_and_wait(*self._background)

@@ -138,7 +138,7 @@ class InDoubtWrites:
         """Return the writes that may still take effect if the core stops now."""
         writes: list[UnresolvedWrite] = []
         for write in filter(self._operations.is_write, self._operations.outstanding):
-            claim = write.claim_if_sent()
+            claim = write.outcome_handle_if_sent()
             if claim is not None:
                 keys = write.written if isinstance(write, TransactionOperation) else [write.key]
                 spans = self.wide_writes.get(write) or _spans_of_keys(keys)

@@ -239,7 +239,7 @@ class OperationTable:
         if isinstance(operation, TransactionOperation):
             self._keep_outcome(operation)
             if error is not None:
-                error.claim = operation.claim()
+                error.claim = operation.outcome_handle()
         operation.waiter = DETACHED
         # A query stays one: the number of a cross-group transaction's part is only for the coordinator to use.
         if not isinstance(operation, OutcomeQuery):

@@ -30,7 +30,7 @@ class _Differs(Exception):
     """Two values differ as a whole, and not in a part that both have."""
 
 
-def claims_equality(left: object, right: object) -> bool:
+def compares_equal(left: object, right: object) -> bool:
     """Whether `==` finds the values equal. It raises an error for those that contain arrays."""
     try:
         return bool(left == right)

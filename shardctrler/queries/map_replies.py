@@ -51,9 +51,9 @@ class _EncodedMap:
         self._last_reply = b""
 
     @classmethod
-    def without_shards(cls, config: Config, claims: Sequence[pb.Claim]) -> _EncodedMap:
+    def without_shards(cls, config: Config, records: Sequence[pb.Claim]) -> _EncodedMap:
         message = config_to_pb(config, without_shards=True)
-        message.claims.extend(claims)
+        message.claims.extend(records)
         message.ClearField("retention")
         return cls([message.SerializeToString()], config.retention)
 
@@ -120,7 +120,7 @@ class MapReplies:
         try:
             if replayed is not None:
                 config, shards = replayed
-                groups = _EncodedMap.without_shards(config, machine.claims())
+                groups = _EncodedMap.without_shards(config, machine.join_records())
                 return await self._paced(
                     groups.with_shards([] if request.without_shards else shards), visibility
                 )
@@ -147,7 +147,7 @@ class MapReplies:
         machine = self._machine
         index = machine.applied.index
         if self._groups.applied_index != index:
-            self._groups = _Cached(index, _EncodedMap.without_shards(machine.config, machine.claims()))
+            self._groups = _Cached(index, _EncodedMap.without_shards(machine.config, machine.join_records()))
         return self._groups.encoded
 
     async def _latest(self, min_index: int) -> _EncodedMap:

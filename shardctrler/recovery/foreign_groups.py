@@ -2,9 +2,10 @@
 
 All disks of the controllers may be lost while the groups are intact. The controllers then begin a new history
 with an empty map, and a group that followed it would drop its shards. So each request of a group for changes or
-users names the group's last join, and only a history in which the group has claimed that join
-(`machine.Claims`) may reply. Other groups are *foreign*: they are rejected, and listed in the status. Until the
-map is rebuilt (`rebuild.py`), they keep serving their shards to the users in their own copy of the accounts.
+users names the group's last join, and only a history in which the group has registered that join
+(`machine.JoinRecords`) may reply. Other groups are *foreign*: they are rejected, and listed in the status.
+Until the map is rebuilt (`rebuild.py`), they keep serving their shards to the users in their own copy of the
+accounts.
 
 After `shardkv recover`, the history is the right one, but its last changes may be lost. Then a group that has
 learned all of it is rejected too, because it may have learned more.
@@ -80,7 +81,7 @@ class ForeignGroups:
         self._replica, self._machine, self._dialer = replica, machine, dialer
         self._clock = asyncio.get_running_loop().time
         self._started_at = self._clock()
-        # For each foreign group: its claim, its latest configuration, and the time of its last request.
+        # For each foreign group: its registration, its latest configuration, and the time of its last request.
         self._last_seen: dict[int, tuple[pb.Claim, int, float]] = {}
         self.unseal = unseal  # This decrypts a group's copy of the users.
         # This returns the encoded change that recovers a cluster's nodes, and its description.
@@ -88,9 +89,9 @@ class ForeignGroups:
 
     async def rejection_reason(self, group: pb.Claim, since: int) -> str:
         """Why a group at configuration `since` must be rejected, or an empty string. Raises RaftError."""
-        if self._machine.awaits_claim(group):
-            claim = pb.Claim(gid=group.gid, incarnation=group.incarnation, joined=group.joined)
-            await self._replica.propose(pb.AdminRequest(claim=claim).SerializeToString())
+        if self._machine.awaits_registration(group):
+            record = pb.Claim(gid=group.gid, incarnation=group.incarnation, joined=group.joined)
+            await self._replica.propose(pb.AdminRequest(claim=record).SerializeToString())
         if not group.joined or self._machine.is_history_of(group, since):
             self._last_seen.pop(group.gid, None)
             return ""
@@ -124,18 +125,18 @@ class ForeignGroups:
     @property
     def await_lost_map(self) -> bool:
         """Whether groups wait for a map that these controllers have lost, so no admin may begin a new one."""
-        return not self._machine.has_claims and bool(self._recent())
+        return not self._machine.has_registrations and bool(self._recent())
 
     @property
     def is_map_intact(self) -> bool:
         """Whether the groups follow this history, and it lacks none of their changes."""
-        return self._machine.has_claims and not self._machine.in_doubt
+        return self._machine.has_registrations and not self._machine.in_doubt
 
     def login_failure_reason(self) -> str:
         """Why these controllers cannot verify logins, or an empty string if they can."""
         if self.await_lost_map:
             return MAP_IS_LOST
-        is_new = not self._machine.has_claims and not self._machine.accounts.users
+        is_new = not self._machine.has_registrations and not self._machine.accounts.users
         return JUST_STARTED if is_new and self._clock() < self._started_at + DISCOVERY_SECONDS else ""
 
     # ---- Rebuilding the map
@@ -203,7 +204,7 @@ class ForeignGroups:
             lines.append(ALL_MAJORITIES_LOST)
         message.accounts = users
         node_change, node_lines = self.recovered_nodes()
-        omitted_groups = self._machine.known_groups.keys() - {claim.gid for claim in message.claims}
+        omitted_groups = self._machine.known_groups.keys() - {record.gid for record in message.claims}
         message.nodes = stop_leftovers(node_change, self._machine.nodes, omitted_groups)
         lines += node_lines
         creations = change_from_pb(message.changes[-1]).moves  # These moves create the empty shards.
@@ -230,12 +231,13 @@ class ForeignGroups:
         machine, group = self._machine, holdings.group
         if not machine.in_doubt or holdings.config_num >= machine.config.num:
             return False
-        if not group.joined:  # It is new, and gets the join unless the group on its lost disks has claimed it.
-            claimant = machine.config.claims.get(group.gid, group.incarnation)
-            return group.gid in machine.config.groups and claimant == group.incarnation
+        # It is new, and gets the join unless the group on its lost disks has registered it.
+        if not group.joined:
+            owner = machine.config.incarnations.get(group.gid, group.incarnation)
+            return group.gid in machine.config.groups and owner == group.incarnation
         if machine.has_lost(group):
             return True  # It exits once it has called the controllers, and its copies must not enter the plan.
-        return machine.awaits_claim(group) or machine.is_history_of(group, holdings.config_num)
+        return machine.awaits_registration(group) or machine.is_history_of(group, holdings.config_num)
 
     def _relocate_peers(self, reports: Iterable[pb.Holdings]) -> None:
         """Update the addresses of leaving groups in migrations. Only the controllers learn of their changes."""
@@ -255,7 +257,7 @@ class ForeignGroups:
     def _check_all_replied(self, message: pb.Rebuild, data_is_lost: bool) -> None:
         """Raises AdminRejection unless all groups are in the plan.
 
-        A recovered group may claim keys that a silent one has taken, and then no gap reveals the absence.
+        A recovered group may report keys that a silent one has taken, and then no gap reveals the absence.
         """
         if reason := self._discovery_reason():
             raise AdminRejection(RejectionCode.OUTDATED, reason)
@@ -266,7 +268,7 @@ class ForeignGroups:
         if silent and not data_is_lost:
             raise AdminRejection(
                 RejectionCode.UNSAFE,
-                f"group {min(silent)} may have taken keys that another group claims, so it must reply first. "
+                f"group {min(silent)} may have taken keys that another group reports, so it must reply first. "
                 f"{START_SILENT_GROUP}",
             )
 

@@ -229,11 +229,11 @@ def disputed_keys(config: Config, found: Sequence[pb.Holdings]) -> Iterator[Span
         for holdings in found
     }
     yield from _orphaned_pulls(held, reported)
-    claimed = {(each.holder, each.id, each.start, each.end) for holdings in found for each in holdings.shards}
+    served = {(each.holder, each.id, each.start, each.end) for holdings in found for each in holdings.shards}
     mapped = {
         (each.holder, each.id, each.start, each.end) for each in config.in_order if each.holder in reported
     }
-    yield from ((start, end) for _, _, start, end in claimed ^ mapped)
+    yield from ((start, end) for _, _, start, end in served ^ mapped)
 
 
 def _orphaned_pulls(

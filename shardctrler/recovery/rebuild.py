@@ -95,14 +95,14 @@ def plan_with_reassignment(
     last = max(num, *learned.values()) + SKIPPED_CONFIGS
     live = {gid: Group(gid, tuple(holdings.group.addresses), last) for gid, holdings in sorted(groups.items())}
     pending = pending_migrations(groups.values())
-    claimed, disputed = _claimed_shards(groups, pending)
-    reports, unclaimed = list(groups.values()), _unclaimed(claimed)
+    reported, disputed = _reported_shards(groups, pending)
+    reports, unreported = list(groups.values()), _unreported(reported)
     extents = KeyRanges.of((each.start, each.extent_end) for holdings in reports for each in holdings.held)
-    disputed += [span for span in unclaimed if extents.overlaps(*span)]
+    disputed += [span for span in unreported if extents.overlaps(*span)]
     reassignment = Reassignment(
         reports,
         disputed,
-        [*claimed, *(Shard(0, start, end) for start, end in unclaimed)],
+        [*reported, *(Shard(0, start, end) for start, end in unreported)],
         num=last,
         next_shard=max([next_shard, *(holdings.last_shard + 1 for holdings in found)]),
         default_owner=min(groups),
@@ -118,8 +118,8 @@ def plan_with_reassignment(
         live.setdefault(group.gid, group)
     _check_not_replaced(groups, mentioned)
     joins = _joins_by_number(groups, mentioned)
-    rejoined = _unclaimed_joins(groups, joins)
-    shards, next_shard = reassignment.applied_to(claimed), reassignment.next_shard
+    rejoined = _unregistered_joins(groups, joins)
+    shards, next_shard = reassignment.applied_to(reported), reassignment.next_shard
     gaps = list(_gaps(shards))
     if gaps and not data_is_lost:
         ranges = "; ".join(
@@ -166,7 +166,9 @@ def plan_with_reassignment(
     message = pb.Rebuild(num=num, changes=map(change_to_pb, changes), next_shard=next_shard + len(empty))
     for group in named:
         for join in sorted({*joins[group.gid], group.joined}):
-            message.claims.add(gid=group.gid, incarnation=_claimant(groups.get(group.gid), join), joined=join)
+            message.claims.add(
+                gid=group.gid, incarnation=_incarnation_of(groups.get(group.gid), join), joined=join
+            )
     return message, reassignment
 
 
@@ -188,7 +190,7 @@ def _check_not_replaced(groups: Mapping[Gid, pb.Holdings], mentioned: Iterable[G
             )
 
 
-def _claimant(holdings: pb.Holdings | None, join: int) -> int:
+def _incarnation_of(holdings: pb.Holdings | None, join: int) -> int:
     """The incarnation that gets a join. That of an earlier group gets none, so that it can be declared lost."""
     if holdings is None:
         return ANY_INCARNATION
@@ -198,7 +200,7 @@ def _claimant(holdings: pb.Holdings | None, join: int) -> int:
 def _joins_by_number(groups: Mapping[Gid, pb.Holdings], mentioned: Iterable[Group]) -> dict[Gid, set[int]]:
     """The joins that the rebuilt map must keep. A group that has left and joined again has several.
 
-    A migration names its peers by their joins. Only a join that the controllers know can be claimed, or be
+    A migration names its peers by their joins. Only a join that the controllers know can be registered, or be
     declared lost.
     """
     joins = {gid: {holdings.group.joined} for gid, holdings in groups.items()}
@@ -207,27 +209,29 @@ def _joins_by_number(groups: Mapping[Gid, pb.Holdings], mentioned: Iterable[Grou
     return joins
 
 
-def _unclaimed_joins(groups: Mapping[Gid, pb.Holdings], joins: Mapping[Gid, set[int]]) -> dict[int, list[Gid]]:
+def _unregistered_joins(
+    groups: Mapping[Gid, pb.Holdings], joins: Mapping[Gid, set[int]]
+) -> dict[int, list[Gid]]:
     """For each configuration, the groups that have joined again in it, and may not have learned of that.
 
-    The rebuilt history repeats these joins, so that the groups claim them. Otherwise they would take the moves
-    to them for those of another group with their number.
+    The rebuilt history repeats these joins, so that the groups register them. Otherwise they would take the
+    moves to them for those of another group with their number.
     """
-    unclaimed: dict[int, list[Gid]] = {}
+    unregistered: dict[int, list[Gid]] = {}
     for gid, numbers in sorted(joins.items()):
-        claimed = groups[gid].group.joined if gid in groups else min(numbers)
+        registered = groups[gid].group.joined if gid in groups else min(numbers)
         for number in numbers:
-            if number > claimed:
-                unclaimed.setdefault(number, []).append(gid)
-    return unclaimed
+            if number > registered:
+                unregistered.setdefault(number, []).append(gid)
+    return unregistered
 
 
-def _claimed_shards(
+def _reported_shards(
     groups: Mapping[Gid, pb.Holdings], pending: Sequence[PendingMigration]
 ) -> tuple[list[Shard], list[Span]]:
     """The groups' shards once they have learned all pending migrations, and the keys on which they disagree."""
     owned = {gid: {shard.id: shard_from_pb(shard) for shard in each.shards} for gid, each in groups.items()}
-    claimed_keys = {gid: KeyRanges.of((each.start, each.end) for each in groups[gid].shards) for gid in groups}
+    reported_keys = {gid: KeyRanges.of((each.start, each.end) for each in groups[gid].shards) for gid in groups}
     disputed = []
     for migration in pending:
         move, source, target = migration.move, migration.source.gid, migration.target.gid
@@ -238,7 +242,9 @@ def _claimed_shards(
                 disputed.append(span)  # The source lacks an earlier change of this shard.
         if target not in groups or migration.epoch > groups[target].config_num:
             at_target = owned.setdefault(target, {})
-            may_collide = target in groups and (move.shard in at_target or claimed_keys[target].overlaps(*span))
+            may_collide = target in groups and (
+                move.shard in at_target or reported_keys[target].overlaps(*span)
+            )
             if may_collide and any(shard.overlaps(move) for shard in at_target.values()):
                 disputed.append(span)  # The target lacks the change in which it lost these keys.
             at_target[move.shard] = Shard(move.shard, move.start, move.end, target, migration.epoch, target)
@@ -258,10 +264,10 @@ def _contradicted(found: Iterable[pb.Holdings], pending: Sequence[PendingMigrati
             yield from ((each.move.start, each.move.end) for each in (reported, other))
 
 
-def _unclaimed(shards: Iterable[Shard]) -> list[Span]:
+def _unreported(shards: Iterable[Shard]) -> list[Span]:
     """The ranges that no shard has. Unlike for `_gaps`, the shards may overlap."""
-    claimed = KeyRanges.of((shard.start, shard.end) for shard in shards)
-    return list(_gaps([Shard(0, start, end) for start, end in claimed]))
+    reported = KeyRanges.of((shard.start, shard.end) for shard in shards)
+    return list(_gaps([Shard(0, start, end) for start, end in reported]))
 
 
 def _by_number(found: Sequence[pb.Holdings]) -> dict[Gid, pb.Holdings]:

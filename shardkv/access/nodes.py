@@ -64,7 +64,7 @@ def node_denial(
 
 
 def _group_in(kind: type[ctl.Claim | ctl.LoadReport], payload: bytes) -> int:
-    """The group of a claim or a load report, or 0 if the payload is malformed."""
+    """The group of a registration or a load report, or 0 if the payload is malformed."""
     return int((parse(kind, payload) or kind()).gid)
 
 

@@ -24,7 +24,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.wire.kv.transactions import pack_strings, unpack_strings
 
 # These numbers are stored in logs. The function that encodes each kind says what it means.
-FRAME, LEARN, INSTALL, FREEZE, RELEASE, BEGIN, CLAIMED, CHECK = 1, 2, 3, 4, 5, 6, 7, 8
+FRAME, LEARN, INSTALL, FREEZE, RELEASE, BEGIN, REGISTERED, CHECK = 1, 2, 3, 4, 5, 6, 7, 8
 ABANDON, THAW, GIVE_UP, TAKE_BACK = 9, 10, 11, 12
 RESTORE, RESTORE_CHUNK, COPY_SESSIONS = 13, 14, 15
 TAKE_BACK_UNFROZEN, ENDED, EMPTY = 16, 17, 18
@@ -111,10 +111,10 @@ def begin(incarnation: int) -> bytes:
     return bytes([BEGIN]) + pb.Begin(incarnation=incarnation).SerializeToString()
 
 
-def claimed(incarnation: int, joined: int, others: int = 0) -> bytes:
-    """Record the controllers' reply to the group's claim of a join."""
+def registered(incarnation: int, joined: int, others: int = 0) -> bytes:
+    """Record the controllers' reply to the group's registration of a join."""
     message = pb.Claimed(incarnation=incarnation, joined=joined, others=others)
-    return bytes([CLAIMED]) + message.SerializeToString()
+    return bytes([REGISTERED]) + message.SerializeToString()
 
 
 def learn(changes: list[bytes]) -> bytes:

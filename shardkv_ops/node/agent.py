@@ -53,7 +53,7 @@ from shardkv.wire.util.tasks import cancel, cancel_and_wait
 from shardkv_ops.node.abandonment import QUESTION, Channel, NoticeReceiver, ReplicaFiles, describe_abandonment
 from shardkv_ops.node.witness import Witness
 from shardkv_ops.observe.collecting.node_reports import report_of
-from shardkv_ops.process.directory.identity import RENUMBERING_ADVICE, CannotStart, Identity, claim_directory
+from shardkv_ops.process.directory.identity import RENUMBERING_ADVICE, CannotStart, Identity, adopt_directory
 from shardkv_ops.process.exit_report import ExitReason
 from shardkv_ops.process.file_names import FOUNDING, NODE_FILE
 
@@ -526,7 +526,7 @@ class NodeAgent:
         first = dict(sorted(order.first_members.items()))
         wanted = Identity(founding.cluster, order.gid, order.replica, self._machine.engine, incarnation, first)
         with self._machine.create_directory(order) as directory:
-            identity = await claim_directory(directory, wanted, describe_replica(order))
+            identity = await adopt_directory(directory, wanted, describe_replica(order))
             if any(each.replica == order.replica for each in founding.controllers):
                 await directory.replace(FOUNDING, founding.SerializeToString(deterministic=True))
                 if ACCOUNTS in self._directory.names():

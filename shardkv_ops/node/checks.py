@@ -93,7 +93,7 @@ def check_directory(options: SupervisorOptions, may_be_running: bool = False) ->
     return stored
 
 
-def claim_ports(
+def lock_ports(
     options: SupervisorOptions, node: pb.Node, is_new: bool, locks: ExitStack, ips: Sequence[str] = ()
 ) -> None:
     """Keep the other nodes of this machine out of the node's ports, and check that they are free at `ips`.

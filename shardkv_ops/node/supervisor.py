@@ -55,7 +55,7 @@ from shardkv.wire.util.text import plural
 from shardkv_ops.node.abandonment import NOTICE_CALLS, Channel
 from shardkv_ops.node.addresses import check_addresses, wait_for_new_ips
 from shardkv_ops.node.agent import IS_EMPTY, NodeAgent
-from shardkv_ops.node.checks import check_directory, check_join, check_options, claim_ports, cluster_of
+from shardkv_ops.node.checks import check_directory, check_join, check_options, cluster_of, lock_ports
 from shardkv_ops.node.data_directory import HERE, DataDirectory
 from shardkv_ops.node.machine import RealMachine
 from shardkv_ops.node.notice_port import NoticeDialer, NoticePort
@@ -110,7 +110,7 @@ async def _run_until_moved(
         node = options.describe(stored)
         is_new = not (stored and stored.founding.id)
         port_locks = stack.enter_context(ExitStack())
-        claim_ports(options, node, is_new, port_locks, ips)
+        lock_ports(options, node, is_new, port_locks, ips)
         if is_new:
             await check_join(supervisor.dialer, options.join)
         directory = stack.enter_context(closing(DataDirectory(options.data)))

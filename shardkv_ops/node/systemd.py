@@ -19,7 +19,7 @@ from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.file_permissions import DIRECTORY_MODE
 from shardkv.wire.util.files import replace_file, sync_directory
 from shardkv_ops.node.addresses import check_addresses
-from shardkv_ops.node.checks import LoginRejected, check_directory, check_join, check_options, claim_ports
+from shardkv_ops.node.checks import LoginRejected, check_directory, check_join, check_options, lock_ports
 from shardkv_ops.node.options import SupervisorOptions
 from shardkv_ops.node.service_user import (
     find_configured_user,
@@ -289,7 +289,7 @@ async def check_installation(options: SupervisorOptions, *, is_renewal: bool = F
     try:
         with ExitStack() as locks:
             check_directory(options)
-            claim_ports(options, options.describe(stored), not is_member, locks, ips)
+            lock_ports(options, options.describe(stored), not is_member, locks, ips)
     except DirectoryInUse:
         is_running = True
     # The service's user becomes the owner of the directory, which must not affect other files.

@@ -290,7 +290,7 @@ def test_a_forwarded_call_is_restricted_and_attributed_like_a_direct_one(authori
 
 
 def test_a_group_cannot_be_impersonated_even_while_access_control_is_off() -> None:
-    """The controllers log who has claimed a join, and show the addresses of unregistered groups."""
+    """The controllers log who has registered a join, and show the addresses of unregistered groups."""
     access = AccessControl(Accounts, Member("c", 0, 1), Secrets([SECRET]), False, Limits())
     assert access.rejection(Caller("test"), "ctl.changes", b"") is None
     assert access.rejection(Caller("test"), "ctl.changes", request_for(2)) is not None

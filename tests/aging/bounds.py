@@ -74,7 +74,7 @@ PER_SHARD = map_changes(4) | {
 PER_GROUP = map_changes(3) | {
     # The controllers keep each join, and each group's last addresses.
     "MapHistory._group_changes": 12,
-    "Claims.joins": 2,
+    "JoinRecords.joins": 2,
     "ControllerMachine._last_addresses": 1,
     "Group.addresses": 1,
     # The status of a controller lists the departed groups, and a whole map lists all joins.

@@ -65,7 +65,7 @@ class OneGroup(Dialer):
         groups = [Group(number, (f"g:{number}",)) for number in range(1, len(cuts) + 2)]
         changes.append(planner.join(self.config, groups))
         self.config.apply(changes[-1])
-        self.machine.ownership.record_claim(self.config.num)
+        self.machine.ownership.record_registration(self.config.num)
         self.entries: list[Entry] = []
         self._log(commands.learn([change_to_pb(change).SerializeToString() for change in changes]))
         self._log(commands.raise_level(Feature.EXACT_DEADLINES.level))  # Clerks need the stamps of entries.

@@ -50,13 +50,13 @@ async def batch(clerk: AsyncShardClerk, timeout: float | None) -> None:
         writes.put(HIGH, "1")
 
 
-def claim_of(clerk: AsyncShardClerk) -> Claim:
+def outcome_handle_of(clerk: AsyncShardClerk) -> Claim:
     return Claim(bytes(range(16)), 1, LOW, clerk._core.clocks.highest_ms)
 
 
 async def settle_transaction(clerk: AsyncShardClerk, timeout: float | None) -> None:
     tx = clerk.transaction()
-    tx._claim = claim_of(clerk)
+    tx._claim = outcome_handle_of(clerk)
     await tx.settle(timeout=timeout)
 
 
@@ -64,7 +64,7 @@ WITH_OWN_TIMEOUT: dict[str, Call] = {
     **{f"clerk.{method.name}": timed(method) for method in METHODS if method.name not in PAGED},
     "clerk.holder": lambda c, t: c.holder("nobody", timeout=t),
     "clerk.snapshot": lambda c, t: enter(c.snapshot(timeout=t)),
-    "clerk.settle": lambda c, t: c.settle(claim_of(c), timeout=t),
+    "clerk.settle": lambda c, t: c.settle(outcome_handle_of(c), timeout=t),
     "clerk.transaction": commit_block,
     "clerk.transactional": lambda c, t: c.transactional(timeout=t)(write_both)(),
     "atomic.commit": lambda c, t: c.atomic().add(LOW).add(HIGH).commit(timeout=t),

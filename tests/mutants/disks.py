@@ -57,13 +57,13 @@ def directories_above_a_log_are_not_synced(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_restart_may_name_other_members(patch: pytest.MonkeyPatch) -> None:
-    original = identity.claim_directory
+    original = identity.adopt_directory
 
-    async def claim(directory: Directory, wanted: Identity, where: str) -> Identity:
+    async def adopt(directory: Directory, wanted: Identity, where: str) -> Identity:
         is_new = "identity.json" not in directory.names()
         return await original(directory, wanted if is_new else replace(wanted, first={}), where)
 
-    patch.setattr(identity, "claim_directory", claim)
+    patch.setattr(identity, "adopt_directory", adopt)
 
 
 def a_dropped_log_names_the_members(patch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.client.core.transport.replies import ReplyHandler
 from shardkv.server.migration import source
 from shardkv.server.migration.tasks import LeaderTasks
-from shardkv.shardctrler.machine import Claims
+from shardkv.shardctrler.machine import JoinRecords
 from shardkv.state import commands, journal, layout
 from shardkv.state.codec import items_of, put_items
 from shardkv.state.deduplication import SessionStore
@@ -261,35 +261,35 @@ def a_merge_forgets_what_was_read_in_the_other_half(patch: pytest.MonkeyPatch) -
 # ---- Groups whose number is reused
 
 
-def serves_before_its_claim_is_confirmed(patch: pytest.MonkeyPatch) -> None:
-    async def claim(self: LeaderTasks, joined: int) -> None:
+def serves_before_its_join_is_registered(patch: pytest.MonkeyPatch) -> None:
+    async def register_join(self: LeaderTasks, joined: int) -> None:
         gid = self._machine.gid
         group = (await self._controller.query(None, 2.0)).groups.get(gid)
         if group is not None:
-            await self._replica.propose(commands.claimed(self._machine.incarnation, group.joined))
+            await self._replica.propose(commands.registered(self._machine.incarnation, group.joined))
 
-    patch.setattr(LeaderTasks, "_claim", claim)
+    patch.setattr(LeaderTasks, "_register_join", register_join)
 
 
-def any_incarnation_may_claim_a_join(patch: pytest.MonkeyPatch) -> None:
-    original = Claims.claim
+def any_incarnation_may_register_a_join(patch: pytest.MonkeyPatch) -> None:
+    original = JoinRecords.register
 
-    def claim(self: Claims, gid: int, incarnation: int, num: int) -> int:
+    def register(self: JoinRecords, gid: int, incarnation: int, num: int) -> int:
         for join in self.joins.get(gid, []):
             join.incarnation = 0
         return original(self, gid, incarnation, num)
 
-    patch.setattr(Claims, "claim", claim)
+    patch.setattr(JoinRecords, "register", register)
 
 
 def learns_configurations_from_before_its_join(patch: pytest.MonkeyPatch) -> None:
-    def claimed(self: Ownership, joined: int) -> bool:
+    def record_registration(self: Ownership, joined: int) -> bool:
         if joined <= self.joins[1]:
             return False
         self.joins = (1, joined)
         return True
 
-    patch.setattr(Ownership, "record_claim", claimed)
+    patch.setattr(Ownership, "record_registration", record_registration)
 
 
 def another_incarnation_replies_to_a_pull(patch: pytest.MonkeyPatch) -> None:

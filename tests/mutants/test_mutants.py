@@ -294,8 +294,8 @@ MUTANTS: dict[Patch, Finder] = {
     reads.a_snapshots_membership_is_lost: walk(raft_orders, 1000),
     reads.a_restore_forgets_the_memberships_of_the_kept_suffix: walk(raft_orders, 1000, first_seed=39),
     # ---- Shards
-    shards.serves_before_its_claim_is_confirmed: walk(lost_groups_scenario, 20),
-    shards.any_incarnation_may_claim_a_join: walk(lost_groups_scenario, 20),
+    shards.serves_before_its_join_is_registered: walk(lost_groups_scenario, 20),
+    shards.any_incarnation_may_register_a_join: walk(lost_groups_scenario, 20),
     shards.learns_configurations_from_before_its_join: walk(lost_groups_scenario, 20),
     shards.another_incarnation_replies_to_a_pull: walk(lost_groups_scenario, 40),
     shards.a_retry_is_a_new_write: invariant(

@@ -48,7 +48,7 @@ class ControllerState:
 
     @property
     def is_intact(self):
-        return self.machine.has_claims and not self.machine.in_doubt
+        return self.machine.has_registrations and not self.machine.in_doubt
 
     def with_new_leader(self):
         return self
@@ -83,8 +83,8 @@ async def _allow(*_):
 class Controllers(Process):
     """It has the attributes of a `ControllerServer` that the borrowed handlers need."""
 
-    _on_claim = ControllerServer._on_claim
-    _claim = ControllerServer._claim
+    _on_register_join = ControllerServer._on_register_join
+    _register_join = ControllerServer._register_join
     _is_new_cluster = ControllerServer._is_new_cluster
     _upgrader = SimpleNamespace(check_min_level=lambda: None)  # The controllers begin at the newest level.
     _on_rebuild = ControllerServer._on_rebuild
@@ -101,7 +101,7 @@ class Controllers(Process):
         nodes = SimpleNamespace(replace_lost_groups=_allow)
         self.losses = GroupLossRecovery(self, self.machine, self, nodes, self.foreign_groups.status)
         self.handlers = {
-            "ctl.claim": self._on_claim,
+            "ctl.claim": self._on_register_join,
             "ctl.query": self._on_query,
             "ctl.changes": self._on_changes,
             "ctl.status": self._on_status,
@@ -137,7 +137,7 @@ class Controllers(Process):
         request = pb.QueryRequest.FromString(payload)
         assert request.latest
         config = config_to_pb(self.machine.config, without_shards=request.without_shards)
-        config.claims.extend(self.machine.claims())
+        config.claims.extend(self.machine.join_records())
         return ok_reply(config.SerializeToString())
 
     async def _on_changes(self, payload):
@@ -171,7 +171,7 @@ class Controllers(Process):
             config_num=machine.config.num,
             strangers=self.foreign_groups.status(),
             in_doubt=machine.in_doubt,
-            has_map=machine.has_claims,
+            has_map=machine.has_registrations,
             departed={gid: [address_of(gid)] for gid in departed},
             recently_departed=departed,
             running_departed=[gid for gid in departed if gid in self._running],

@@ -74,7 +74,7 @@ class GroupState:
             ownership=group.machine.ownership,
             is_closed=group.tasks.gate.is_closed,
             task_keys=tuple(group.due_tasks()),
-            poll=(group.claim().SerializeToString(), group.machine.ownership.config_num),
+            poll=(group.last_join().SerializeToString(), group.machine.ownership.config_num),
         )
 
     def with_stalls(self, stalls):
@@ -162,7 +162,7 @@ class Group(Process):
         self.machine = machine = Machine(self.gid, Engine(state.disk))
         self.node.change_membership = self._end_recovery
         controller = OneAttemptClient(self)
-        controller.member = self.claim
+        controller.member = self.last_join
         with self.loop:
             self.tasks = tasks = Tasks(
                 self, machine, controller, self, Random(0), NO_UPGRADE, OPTIONS, VOTED_TIME
@@ -176,7 +176,7 @@ class Group(Process):
     def now_ms(self):
         return self.machine.clock_ms
 
-    def claim(self):
+    def last_join(self):
         return ctl.Claim(
             gid=self.gid,
             incarnation=self.machine.incarnation,

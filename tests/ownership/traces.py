@@ -13,7 +13,7 @@ from tests.ownership.process import CONTROLLERS, Change
 
 # The entries that consist of a `pb.Step`.
 STEPS = ("FREEZE", "THAW", "ABANDON", "GIVE_UP", "ENDED", "TAKE_BACK", "TAKE_BACK_UNFROZEN", "EMPTY", "RELEASE")
-KINDS = {getattr(commands, name): name for name in (*STEPS, "CLAIMED", "COPY_SESSIONS", "HALT")}
+KINDS = {getattr(commands, name): name for name in (*STEPS, "REGISTERED", "COPY_SESSIONS", "HALT")}
 
 
 def outline(moves):

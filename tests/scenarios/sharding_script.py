@@ -273,7 +273,7 @@ class ShardingScript:
     def incarnation(self, gid):
         """Compare the incarnation in the group's own state with the one that the controller has registered."""
         own = self._process(gid).group.machine.incarnation
-        registered = self._process(CONTROLLER).controller.machine.config.claims.get(gid)
+        registered = self._process(CONTROLLER).controller.machine.config.incarnations.get(gid)
         verdict = "this" if own == registered else "another"
         self.output.append(f"the controller has registered {verdict} incarnation as group {gid}")
 

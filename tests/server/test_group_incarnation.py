@@ -11,7 +11,7 @@ import pytest
 from shardkv.client.errors import DeadlineExceeded
 from shardkv.shardctrler import planner
 from shardkv.shardctrler.client import AdminRefused
-from shardkv.shardctrler.machine import Claims
+from shardkv.shardctrler.machine import JoinRecords
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move
 from shardkv.state.ownership import Ownership, State
@@ -89,7 +89,9 @@ async def test_shards_of_a_lost_group_are_never_mistaken_for_empty_ones(world: W
 
 @pytest.mark.costly
 @in_world()
-async def test_a_replica_that_only_missed_the_claim_is_not_mistaken_for_another_group(world: World) -> None:
+async def test_a_replica_that_only_missed_the_registration_is_not_mistaken_for_another_group(
+    world: World,
+) -> None:
     values = await fill(world)
     for process in world.of(1):
         await world.restart(process)
@@ -98,7 +100,7 @@ async def test_a_replica_that_only_missed_the_claim_is_not_mistaken_for_another_
     await world.settle()
     await all_there(world, values)
     incarnations = {p.raft.machine.incarnation for p in world.of(1)}  # type: ignore[attr-defined]
-    assert incarnations == {(await world.config()).claims[1]}
+    assert incarnations == {(await world.config()).incarnations[1]}
 
 
 # ---- A reused gid
@@ -124,13 +126,13 @@ def test_a_reused_gid_leaves_nothing_stuck(seed: int) -> None:
             await world.move(shard, 1)
         await world.settle()
         for _ in range(2):
-            old = (await world.config()).claims[1]
+            old = (await world.config()).incarnations[1]
             await world.leave(1)
             await world.settle()
             await world.lose_group(1)
             await world.join(1)
             await world.settle()
-            assert (await world.config()).claims[1] != old
+            assert (await world.config()).incarnations[1] != old
             assert await shards_of(world, 1), "the group has its share of the shards again"
             leader = await world.leader(1)
             machine = leader.group.machine
@@ -165,14 +167,14 @@ async def test_the_last_group_leaves_is_wiped_and_joins_again(world: World) -> N
 @in_world(groups=(1,))
 async def test_the_last_group_leaves_and_comes_back_with_its_disks(world: World) -> None:
     values = await fill(world)
-    claimed = (await world.config()).claims[1]
+    claimed = (await world.config()).incarnations[1]
     await world.leave(1, force=True)
     for process in world.of(1):
         await world.restart(process)
     await world.join(1)
     await world.settle()
     await all_there(world, values)
-    assert (await world.config()).claims == {1: claimed}
+    assert (await world.config()).incarnations == {1: claimed}
 
 
 @pytest.mark.costly
@@ -197,36 +199,36 @@ async def test_a_group_that_first_starts_after_its_second_join_migrates_the_shar
 # ---- Unit tests
 
 
-def test_a_join_belongs_to_the_first_incarnation_that_claims_it() -> None:
-    claims = Claims()
+def test_a_join_belongs_to_the_first_incarnation_that_registers_it() -> None:
+    records = JoinRecords()
     with pytest.raises(AdminRejection):
-        claims.claim(1, 7, 0)
-    claims.add_join(1, 2)
-    assert claims.claim(1, 7, 0) == 2 and claims.claim(1, 7, 0) == 2 and claims.claim(1, 7, 2) == 2
+        records.register(1, 7, 0)
+    records.add_join(1, 2)
+    assert records.register(1, 7, 0) == 2 and records.register(1, 7, 0) == 2 and records.register(1, 7, 2) == 2
     for num in (0, 2):
         with pytest.raises(AdminRejection) as refused:
-            claims.claim(1, 8, num)
+            records.register(1, 8, num)
         assert refused.value.kind == "OtherIncarnation"
     with pytest.raises(AdminRejection) as refused:
-        claims.claim(1, 7, 5)
+        records.register(1, 7, 5)
     assert refused.value.kind == "UnknownGroup"
     with pytest.raises(AdminRejection):
-        claims.claim(1, 0, 2)
-    claims.add_join(1, 9)
-    assert claims.claim(1, 8, 0) == 9 and claims.holder(1) == 8
-    claims.add_join(1, 12)
+        records.register(1, 0, 2)
+    records.add_join(1, 9)
+    assert records.register(1, 8, 0) == 9 and records.holder(1) == 8
+    records.add_join(1, 12)
     with pytest.raises(AdminRejection):
-        claims.claim(1, 7, 12)  # Incarnation 8 came in between.
-    assert claims.claim(1, 7, 2) == 2, "an incarnation keeps the join that it has claimed"
-    assert claims.claim(1, 8, 12) == 12 and claims.claim(1, 8, 0) == 9
+        records.register(1, 7, 12)  # Incarnation 8 came in between.
+    assert records.register(1, 7, 2) == 2, "an incarnation keeps the join that it has claimed"
+    assert records.register(1, 8, 12) == 12 and records.register(1, 8, 0) == 9
 
 
-def test_nothing_is_learnt_before_a_claim_nor_before_the_join_that_was_claimed() -> None:
+def test_nothing_is_learnt_before_a_registration_nor_before_the_join_that_was_registered() -> None:
     one, two = Group(1, ("a:1",), 5), Group(2, ("b:1",), 2)
     ours = Ownership(1)
     before = Change(1, moves=(Move(1, b"", b"", None, Group(1, ("a:1",), 1)),))
     assert not ours.may_learn(before)
-    assert ours.record_claim(5) and not ours.record_claim(5)
+    assert ours.record_registration(5) and not ours.record_registration(5)
     assert ours.config_num == 4 and ours.is_other(1, 1) and not ours.is_us(1, 1)
     # This change concerns the old group with our gid: its shard goes to another group, which does not affect
     # us.
@@ -234,7 +236,7 @@ def test_nothing_is_learnt_before_a_claim_nor_before_the_join_that_was_claimed()
     assert not ours.descriptors
     assert not ours.may_learn(Change(6, joined=(Group(1, ("a:1",), 6),)))
     assert not ours.is_us(1, 6) and not ours.is_other(1, 6), "it may turn out to be ours"
-    assert ours.record_rejected_claim(6) and ours.is_other(1, 6) and ours.is_us(1, 5)
+    assert ours.record_rejected_registration(6) and ours.is_other(1, 6) and ours.is_us(1, 5)
 
 
 def test_a_shard_of_an_old_group_of_our_number_is_gained_like_any_other() -> None:
@@ -258,12 +260,12 @@ def test_the_map_names_the_join_with_every_move() -> None:
     config = Config()
     config.apply(planner.join(config, [Group(1, ("a:1",)), Group(2, ("b:1",))]))
     assert {group.joined for group in config.groups.values()} == {1}
-    config.claims[1] = 7
+    config.incarnations[1] = 7
     config.apply(planner.leave(config, [1]))
-    assert not config.claims
+    assert not config.incarnations
     change = planner.join(config, [Group(1, ("a:1",))])
     config.apply(change)
-    assert config.groups[1].joined == 3 and 1 not in config.claims
+    assert config.groups[1].joined == 3 and 1 not in config.incarnations
     moved = planner.move(config, 1, 1 if config.by_id[1].gid == 2 else 2)
     assert {moved.moves[0].source.joined, moved.moves[0].target.joined} == {1, 3}  # type: ignore[union-attr]
     assert planner.readdress(config, Group(1, ("a:1",))) is None

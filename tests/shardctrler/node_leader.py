@@ -22,7 +22,7 @@ class Leader:
     def __init__(self, scene):
         self.scene, self.nodes = scene, scene.table
         self.config, self.known_groups = scene.config, scene.known_groups
-        self.claims = lambda: [Claim(gid=gid) for gid in self.known_groups]
+        self.join_records = lambda: [Claim(gid=gid) for gid in self.known_groups]
         self.proposals, self.rejections = 0, 0
         self.failures = []
         self.fail = self.failures.append

@@ -210,8 +210,8 @@ async def test_the_old_controllers_are_rejected_if_they_come_back(world: World) 
     for gid in (1, 2):
         group = (await world.leader(gid)).group
         since = group.machine.ownership.config_num
-        assert (await world.leader(0)).controller.machine.is_history_of(group.claim(), since)
-        assert not returned.is_history_of(group.claim(), 0)
+        assert (await world.leader(0)).controller.machine.is_history_of(group.last_join(), since)
+        assert not returned.is_history_of(group.last_join(), 0)
 
 
 @pytest.mark.costly
@@ -313,7 +313,7 @@ def test_a_possibly_incomplete_history_rejects_a_group_that_has_all_of_it() -> N
     """
     machine = ControllerMachine(SimDisk(Random(1)).open())
     machine.config.num = 3
-    machine._claims.joins = {1: [Join(2, incarnation=7)]}
+    machine._join_records.joins = {1: [Join(2, incarnation=7)]}
     group = pb.Claim(gid=1, joined=2, incarnation=7)
     assert machine.is_history_of(group, 3)
     machine.in_doubt = True

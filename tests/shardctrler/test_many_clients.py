@@ -34,7 +34,7 @@ def decoded(reply):
 
 def expected_config(machine, without_shards=False):
     message = codec.config_to_pb(machine.config, without_shards)
-    message.claims.extend(machine.claims())
+    message.claims.extend(machine.join_records())
     return message
 
 

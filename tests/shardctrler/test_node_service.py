@@ -201,11 +201,11 @@ def test_a_command_stays_with_a_new_leader_that_waits_for_the_nodes(reason, stay
     assert len(set(called)) == (1 if stays else 3)
 
 
-def test_only_a_departed_group_without_a_claim_is_excused_from_learning_the_map():
+def test_only_a_departed_group_without_a_registration_is_excused_from_learning_the_map():
     machine = SimpleNamespace(
         known_groups=dict.fromkeys([1, 2, 3, 4]),
         config=SimpleNamespace(num=9, groups={1: None}),
-        claims=lambda: [SimpleNamespace(gid=2)],
+        join_records=lambda: [SimpleNamespace(gid=2)],
     )
     polled = {gid: pb.GroupReport(config_num=5) for gid in (1, 2, 3)}
     Executor._excuse_forgotten_groups(SimpleNamespace(_machine=machine), polled | {4: None})

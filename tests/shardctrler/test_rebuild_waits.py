@@ -52,7 +52,7 @@ async def test_the_wait_ends_with_the_last_refusal(world, *, options, seconds):
 
 
 @two_groups
-async def test_a_group_claims_a_join_again_if_the_recovery_has_lost_only_the_claim(world):
+async def test_a_group_registers_a_join_again_if_the_recovery_has_lost_only_the_registration(world):
     values = await fill(world)
     await world.leave(2)
     await world.settle()

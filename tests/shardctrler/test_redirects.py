@@ -204,12 +204,12 @@ async def test_a_group_that_learns_the_map_late_does_not_begin_empty(world: Worl
     late = world.of(2)[0].group.machine.ownership
     world.wipe_group(3)
 
-    async def never_claim(self, joined: int) -> None:
+    async def never_register(self, joined: int) -> None:
         await asyncio.sleep(1)
 
     with (
         mock.patch.object(late, "may_learn", return_value=False),
-        mock.patch.object(LeaderTasks, "_claim", never_claim),
+        mock.patch.object(LeaderTasks, "_register_join", never_register),
     ):
         await give_up(world, 3)
         await asyncio.sleep(30)

@@ -43,7 +43,7 @@ from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.secrets import Secrets
-from shardkv_ops.process.directory.identity import Identity, claim_directory
+from shardkv_ops.process.directory.identity import Identity, adopt_directory
 from shardkv_ops.process.exit_report import ExitReason, as_corruption
 from shardkv_ops.process.file_names import IDENTITY
 from shardkv_ops.process.options import ProcessOptions
@@ -234,7 +234,7 @@ class World(Inspection):
         rng = Random(self.rng.random())
         first = {} if process.joining else process.peers
         wanted = Identity(CLUSTER, process.gid, process.replica, "memory", rng.getrandbits(64), first)
-        identity = await claim_directory(directory, wanted, process.address)
+        identity = await adopt_directory(directory, wanted, process.address)
         transport = process.transport = SimTransport(
             self.network, CLUSTER, process.gid, host, peers, identity.incarnation
         )

@@ -35,6 +35,6 @@ def value_at(machine: ShardMachine, key: bytes) -> bytes | None:
 
 
 def member(engine: Engine) -> ShardMachine:
-    """The machine of group 1, which has claimed its join in configuration 1 but has not applied it yet."""
+    """The machine of group 1, which has registered its join in configuration 1 but has not applied it yet."""
     engine.write([], {layout.JOINS: JOINS.pack(1, 1, 0)}, engine.applied)
     return ShardMachine(1, engine)

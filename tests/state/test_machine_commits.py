@@ -103,7 +103,7 @@ def test_a_configuration_that_changes_no_shard_survives_a_restart(group) -> None
     assert group.machine.ownership.addresses == ONE.addresses
 
 
-def test_a_group_learns_configurations_only_after_a_claim_by_its_own_incarnation() -> None:
+def test_a_group_learns_configurations_only_after_a_registration_by_its_own_incarnation() -> None:
     engine = RecordingEngine()
     indexes = count(1)
 
@@ -112,9 +112,9 @@ def test_a_group_learns_configurations_only_after_a_claim_by_its_own_incarnation
 
     assert restart_and_apply(commands.begin(77))
     assert not restart_and_apply(commands.begin(88))
-    assert not restart_and_apply(commands.claimed(88, joined=1))
+    assert not restart_and_apply(commands.registered(88, joined=1))
     assert not restart_and_apply(learn(Change(1)))
-    assert restart_and_apply(commands.claimed(77, joined=5))
+    assert restart_and_apply(commands.registered(77, joined=5))
     assert restart_and_apply(learn(Change(5, joined=(ONE,))))
 
 

@@ -51,7 +51,7 @@ def test_a_source_that_rejoined_reports_that_it_has_rolled_back() -> None:
     source.learn(Change(1, moves=(Move(1, b"", b"", None, ONE),)))
     target.learn(Change(1))
     source.learn(there)
-    source.record_claim(3)
+    source.record_registration(3)
     target.learn(there)
     assert not target.give_up(1, 2, is_ended=True), "it does not know yet where the shard goes next"
     for group in (source, target):

@@ -1,4 +1,4 @@
-"""The rules of shard ownership, one step at a time: claims, addresses, migrations, splits and merges."""
+"""The rules of shard ownership, one step at a time: joins, addresses, migrations, splits and merges."""
 
 from copy import deepcopy
 from dataclasses import replace
@@ -77,29 +77,29 @@ def served_ranges(ownership: Ownership) -> dict[int, tuple[bytes, bytes]]:
 # ---- Identity and addresses
 
 
-def test_only_the_first_claim_skips_earlier_configurations() -> None:
+def test_only_the_first_registration_skips_earlier_configurations() -> None:
     ownership = Ownership(1)
-    assert ownership.record_claim(5)
-    assert ownership.record_claim(9)
-    assert not ownership.record_claim(9)
+    assert ownership.record_registration(5)
+    assert ownership.record_registration(9)
+    assert not ownership.record_registration(9)
     assert ownership.config_num == 4
     assert [joined for joined in range(12) if ownership.is_us(1, joined)] == [5, 6, 7, 8, 9]
 
 
-def test_a_later_join_of_our_id_is_foreign_only_once_its_claim_is_rejected() -> None:
+def test_a_later_join_of_our_id_is_foreign_only_once_its_registration_is_rejected() -> None:
     ownership = Ownership(1)
-    ownership.record_claim(3)
+    ownership.record_registration(3)
     assert ownership.is_other(2, 3)
     assert [joined for joined in range(1, 8) if ownership.is_other(1, joined)] == [1, 2]
-    assert ownership.record_rejected_claim(5)
-    assert not ownership.record_rejected_claim(5)
+    assert ownership.record_rejected_registration(5)
+    assert not ownership.record_rejected_registration(5)
     assert [joined for joined in range(1, 8) if ownership.is_other(1, joined)] == [1, 2, 4, 5]
 
 
-def test_a_group_learns_only_up_to_a_join_that_it_has_not_claimed() -> None:
+def test_a_group_learns_only_up_to_a_join_that_it_has_not_registered() -> None:
     ownership = Ownership(1)
     assert not ownership.may_learn(Change(1))
-    ownership.record_claim(1)
+    ownership.record_registration(1)
     assert ownership.may_learn(Change(1, joined=(ONE,)))
     assert ownership.may_learn(Change(2, joined=(TWO,)))
     assert not ownership.may_learn(Change(2, joined=(ONE,)))

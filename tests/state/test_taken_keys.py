@@ -22,7 +22,7 @@ def test_learning_many_shards_takes_linear_time(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(taken_keys, "overlap", counted)
     config, ownership = Config(), Ownership(1)
-    ownership.record_claim(2)
+    ownership.record_registration(2)
     ownership.config_num = 0
     for plan in (
         lambda: planner.initialize(config, shards),

@@ -255,7 +255,7 @@ def test_participants_survive_restarts_and_migrations() -> None:
     group.log(CLOSE_RIGHT)
 
     target = ShardMachine(2, MemoryEngine(SimDisk(Random(1)).open()))
-    target.ownership.record_claim(1)
+    target.ownership.record_registration(1)
     target.apply([entry(1, learn(CREATED)), entry(2, SPLIT), entry(3, MIGRATE_RIGHT)])
     chunk = pb.Install(shard=2, epoch=3, final=True, clock_ms=1)
     chunk.items.add(key=item, value=part.encode())

@@ -285,7 +285,7 @@ def test_a_replica_that_dies_after_a_flush_has_what_was_written_during_it(tmp_pa
             config.apply(made := change())
             await replica.propose(commands.learn([change_to_pb(made).SerializeToString()]))
             await replica.propose(commands.begin(7))
-            await replica.propose(commands.claimed(7, 2))
+            await replica.propose(commands.registered(7, 2))
         is_flushed, may_end = threading.Event(), threading.Event()
 
         def slowly() -> None:

@@ -76,7 +76,7 @@ def machine() -> ShardMachine:
     for index, request in enumerate(requests, 1):
         controller.apply([Entry(index, 1, EntryKind.COMMAND, bytes(16) + request.SerializeToString())])
     learn = pb.Learn(changes=[change.SerializeToString() for change in controller.changes_since(0, 10)])
-    machine.ownership.record_claim(2)
+    machine.ownership.record_registration(2)
     machine.apply([Entry(1, 1, EntryKind.COMMAND, bytes(16) + b"\2" + learn.SerializeToString())])
     return machine
 

@@ -539,7 +539,7 @@ class Authenticator:
             problem = f"the process at {hello.dialled} is {self.member}, not the one that the caller expects"
             return _reject(f"{problem}: {RELAYED_WITH_TLS if channel.tls else RELAYED_WITHOUT_TLS}", DENIED)
         try:
-            verifier, caller = self._claimed_identity(hello, channel.peer)
+            verifier, caller = self._unverified_identity(hello, channel.peer)
         except UsersNotLoaded as error:
             return _reject(str(error))
         if verifier is None:
@@ -555,7 +555,7 @@ class Authenticator:
         # A proxy that we run has one of our addresses. An attacker's proxy has another.
         return hello.channel_binding == channel.own.encode() or hello.dialled in self._addresses
 
-    def _claimed_identity(self, hello: Hello, peer: str) -> tuple[Verifier | None, Caller]:
+    def _unverified_identity(self, hello: Hello, peer: str) -> tuple[Verifier | None, Caller]:
         """Return the verifier for the client's proof, and its claimed identity. Raises UsersNotLoaded."""
         if hello.kind is LoginKind.USER:
             known = self._user_verifier(hello.name)

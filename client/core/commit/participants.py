@@ -179,8 +179,8 @@ class Attempt:
     """One attempt at a transaction: its participants, and the statuses that they have reported."""
 
     __slots__ = (
+        "has_handle",
         "in_doubt",
-        "is_claimed",
         "is_shared",
         "issued_ms",
         "participants",
@@ -206,7 +206,7 @@ class Attempt:
         # The key ranges of each part: a single one, or one per shard.
         self.spans = by_shard or tuple([(span,) for span in spans])
         self.statuses: dict[int, tuple[ParticipantStatus, bytes]] = {}
-        self.is_claimed = False  # Whether the caller may query the outcome later.
+        self.has_handle = False  # Whether the caller may query the outcome later.
         self.is_shared = False  # Whether other processes may send the same parts.
         self.in_doubt = False  # Whether a reply had no durable status.
 

@@ -53,8 +53,8 @@ Any group, about another one:
 
 The controllers:
 
-- "This incarnation has claimed that join." A claim is idempotent, so the group repeats it. A survivor that
-  lacks even the incarnation is a new group, and the old one must be declared lost.
+- "This incarnation has registered that join." A registration is idempotent, so the group repeats it. A survivor
+  that lacks even the incarnation is a new group, and the old one must be declared lost.
 - "It has learned this change, and has these shards." The group learns the changes again. If the controllers
   have lost them too, `rebuild-map` reassigns the keys on which the groups disagree. It waits for every group
   that a survivor knows of. A group that none knows of must be running, because nothing else reveals it.

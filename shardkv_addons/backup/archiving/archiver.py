@@ -304,7 +304,9 @@ class Archiver:
         if member.left_by:
             return member.joined > manifest.config_num
         config = self._roster.config
-        return config.num > manifest.config_num and config.claims.get(group.gid) == int(group.incarnation, 16)
+        return config.num > manifest.config_num and config.incarnations.get(group.gid) == int(
+            group.incarnation, 16
+        )
 
     async def is_cut_off(self) -> bool:
         """Whether a gap follows every backup, so that new entries cannot be restored. Raises BackupError."""

@@ -59,9 +59,11 @@ class ArchiverLeases:
             if self.is_starting:  # The roster is still empty.
                 groups = dict.fromkeys(await self._departed_addresses())
             for gid, group in config.groups.items():
-                claim = config.claims.get(gid)
+                incarnation = config.incarnations.get(gid)
                 for address in group.addresses:
-                    groups[address] = ArchivedGroup(gid, f"{claim:016x}") if claim else groups.get(address)
+                    groups[address] = (
+                        ArchivedGroup(gid, f"{incarnation:016x}") if incarnation else groups.get(address)
+                    )
         await asyncio.gather(*(self._renew(group, address) for address, group in groups.items()))
 
     async def _departed_addresses(self) -> list[str]:

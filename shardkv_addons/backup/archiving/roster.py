@@ -3,8 +3,8 @@
 **A group belongs to the archive from its first shard until it is drained or declared lost.** Leaving the shard
 map ends nothing: a leaving group serves each shard until that has migrated, which may take hours.
 
-- A group gets no shard before it has claimed its join, and the controllers keep all claims. So the claims name
-  every group that may have had a shard, whether or not an archiver was running at the time.
+- A group gets no shard before it has registered its join, and the controllers keep all registrations. So the
+  registrations name every group that may have had a shard, whether or not an archiver was running at the time.
 - A departed group is *drained* once its own status shows that it knows of its departure, and has no shards.
 - A failed call proves nothing. A departed group that is *silent*, because it does not reply, has no leader or
   is declared lost, counts as drained only once all other groups show that none of them waits for it.
@@ -85,7 +85,8 @@ class Roster:
         self.members: dict[ArchivedGroup, Member] = {}
         self._current: list[Member] = []  # All members but those that `set_aside_done` has found.
         self._joins: Sequence[Claim] = ()
-        self._has_unclaimed_join = False  # Whether a group may get its first shard without a change of the map.
+        # Whether a group may get its first shard without a change of the map.
+        self._has_unregistered_join = False
         # All silent members share one `_survey` per `refresh`.
         self._survey_lock = asyncio.Lock()
         self._is_survey_due = False
@@ -105,15 +106,15 @@ class Roster:
         """Read the joins and the map. `archived` adds forgotten groups. Raises ControllerUnavailable."""
         config = await self._controller.query_groups(QUERY_TIMEOUT_SECONDS)
         self._is_survey_due = True
-        is_unchanged = config == self.config and config.claims == self.config.claims
-        if is_unchanged and not self._has_unclaimed_join and not self._departed():
+        is_unchanged = config == self.config and config.incarnations == self.config.incarnations
+        if is_unchanged and not self._has_unregistered_join and not self._departed():
             return
         joins = await self._controller.joins(QUERY_TIMEOUT_SECONDS)
         if not joins:
             return  # No group has joined yet, or the controllers have lost the map.
         self.config = config
         self._joins = [join for join in joins if join.joined <= config.num]
-        self._has_unclaimed_join = any(not _is_claimed(join) and not join.lost for join in self._joins)
+        self._has_unregistered_join = any(not _is_registered(join) and not join.lost for join in self._joins)
         self._update_members(archived)
         self._current = list(self.members.values())
         if self._departed():
@@ -127,7 +128,7 @@ class Roster:
         last_joins = dict.fromkeys([*archived, *self.members], Claim())
         for join in self._joins:  # The joins of each number are in order.
             joins_of.setdefault(join.gid, []).append(join)
-            if _is_claimed(join):
+            if _is_registered(join):
                 last_joins[ArchivedGroup(join.gid, f"{join.incarnation:016x}")] = join
         for name, join in last_joins.items():
             member = self.members.get(name)
@@ -140,7 +141,7 @@ class Roster:
         """Find out whether a member is in the map. `joins` are all those with its number."""
         own = int(member.name.incarnation, 16)
         later = [join for join in joins if join.joined >= member.joined and join.incarnation != own]
-        member.is_replaced = member.is_lost or any(_is_claimed(join) or join.lost for join in later)
+        member.is_replaced = member.is_lost or any(_is_registered(join) or join.lost for join in later)
         group = self.config.groups.get(member.name.gid)
         # `admin rebuild-map` keeps a join open for a group that did not reply.
         holds_last_join = not later or later[-1].incarnation == ANY_INCARNATION
@@ -240,7 +241,7 @@ class Roster:
         """Whether every group to which this one can have given a shard is a member. It needs no controller."""
         statuses = await self._statuses(member)
         config_num = max((status.config_num for status in statuses), default=0)
-        return bool(statuses) and config_num <= self.config.num and not self._has_unclaimed_join
+        return bool(statuses) and config_num <= self.config.num and not self._has_unregistered_join
 
     async def _statuses(self, member: Member) -> list[ReplicaStatus]:
         return [status for status in (await self._call(member)).values() if _is_of(member, status)]
@@ -272,7 +273,7 @@ def _follow_replicas(member: Member, newest: ReplicaStatus, replies: Mapping[str
     member.addresses = tuple(address for address in addresses if address not in reused)
 
 
-def _is_claimed(join: Claim) -> bool:
+def _is_registered(join: Claim) -> bool:
     return join.incarnation not in (0, ANY_INCARNATION)
 
 

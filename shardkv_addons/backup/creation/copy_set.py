@@ -1,6 +1,6 @@
 """Finds the groups that a backup needs, and keeps one usable copy of each.
 
-The backup needs every group of the map that has claimed its join; any other has never had a shard under that
+The backup needs every group of the map that has registered its join; any other has never had a shard under that
 join. A group that has left the map may still have shards. The descriptors of the groups that wait for those
 shards lead to it. Such a group may also be shut down already, so the proof of the cut decides whether the
 backup can do without it (`backup_point.py`).
@@ -52,7 +52,9 @@ class CopySet:
     ) -> dict[ArchivedGroup, LogTail]:
         """Give each needed group a view and a recent tail. Raises NoCut, BackupError, AccessDenied."""
         self.unreachable = {}
-        in_map = {group_name(gid, claim): config.groups[gid] for gid, claim in sorted(config.claims.items())}
+        in_map = {
+            group_name(gid, number): config.groups[gid] for gid, number in sorted(config.incarnations.items())
+        }
         if not in_map:
             raise NoCut("no group has finished its join")
         tails = await self._prepare_all(in_map)
@@ -73,7 +75,7 @@ class CopySet:
         """The groups with which these have unfinished migrations, and which were not tried yet."""
         incarnations = {(join.gid, join.joined): join.incarnation for join in joins if not join.lost}
         # A peer's addresses include those of a later group with its number (`state/ownership.py`).
-        taken = {address for gid in config.claims for address in config.groups[gid].addresses}
+        taken = {address for gid in config.incarnations for address in config.groups[gid].addresses}
         found = {}
         for tail in tails.values():
             for peer in _peers(tail.replay.ownership):

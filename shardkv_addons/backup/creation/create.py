@@ -278,7 +278,7 @@ class Backup:
         before_joins = [group.joined - 1 for gid, group in config.groups.items() if gid not in included]
         config_num = min([config.num, *before_joins])
         manifest = Manifest(id, self._controller.cluster, config_num, cut.time_ms, len(config.by_id))
-        in_map = {group_name(gid, claim) for gid, claim in config.claims.items()}
+        in_map = {group_name(gid, incarnation) for gid, incarnation in config.incarnations.items()}
         # Of the groups with one number, that of the map comes last, and displaces the others.
         for name in sorted(copies, key=lambda name: (name.gid, name in in_map)):
             log = await copies[name].tail.chunks_until(cut.last[name])

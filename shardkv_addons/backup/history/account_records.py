@@ -4,14 +4,15 @@ The controllers keep the accounts, and number their versions. A *revocation* wit
 backup has the accounts of one time only, so the archiver (`archiving/archiver.py`) records the later versions.
 A restore needs them in order not to bring back access that was withdrawn.
 
-<configuration> is the number of the shard map. A group's claim of its join, in that map, has the group's number
-and its incarnation. A record is stored like this:
+<configuration> is the number of the shard map. A group's registration of its join, in that map, has the group's
+number and its incarnation. A record is stored like this:
 
     name      accounts/<cluster>/<configuration>-<version of the accounts>-<digest>
-    content   format u8 | time in ms u64 | ExportedState, whose map has only its number and its claims
+    content   format u8 | time in ms u64 | ExportedState, whose map has only its number and its registrations
 
-Records are compressed and encrypted like chunks. Releases up to 0.8 never list their directory. The claims tell
-apart clusters with the same name (`stores/clusters.py`). `restoring/restored_accounts.py` applies the records.
+Records are compressed and encrypted like chunks. Releases up to 0.8 never list their directory. The
+registrations tell apart clusters with the same name (`stores/clusters.py`). `restoring/restored_accounts.py`
+applies the records.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.auth import Login, Operator
 from shardkv_addons.backup.manifest import Damaged, Manifest
 from shardkv_addons.backup.source import wall_clocks
-from shardkv_addons.backup.stores.clusters import GroupIdentity, claimed_groups, group_by_cluster, groups_of
+from shardkv_addons.backup.stores.clusters import GroupIdentity, group_by_cluster, groups_of, registered_groups
 from shardkv_addons.backup.stores.encryption import WrongKey
 from shardkv_addons.backup.stores.store import Store
 
@@ -110,7 +111,7 @@ async def read_record(store: Store, name: str) -> AccountRecord:
         raise Damaged(f"{store.url}: {name} is corrupt: it is not encrypted with the store's key") from None
     except (struct.error, DecodeError, ValueError) as error:
         raise Damaged(f"{store.url}: {name} cannot be read: {error}") from None
-    return AccountRecord(accounts, config.num, time_ms, claimed_groups(config))
+    return AccountRecord(accounts, config.num, time_ms, registered_groups(config))
 
 
 async def recorded_groups(store: Store, manifest: Manifest) -> set[GroupIdentity]:
@@ -202,7 +203,7 @@ class AccountRecorder:
     async def _record(self, cluster: str, timeout: float) -> bool:
         """Returns whether the store now has the current accounts."""
         accounts, config = _decode_state(await self._controller.export_state(self._find_login(), timeout))
-        groups = claimed_groups(config)
+        groups = registered_groups(config)
         if not groups:
             # Controllers that have lost their disks have no users until the map is rebuilt. That is no removal.
             return False

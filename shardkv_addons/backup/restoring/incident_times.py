@@ -31,7 +31,7 @@ from shardkv_addons.backup.history.incidents import Incident, count_recoveries, 
 from shardkv_addons.backup.history.recovery_window import RecoveryWindows, has_left
 from shardkv_addons.backup.manifest import Damaged, Manifest
 from shardkv_addons.backup.restoring.restore_point import RestorePoint
-from shardkv_addons.backup.stores.clusters import BackedUpCluster, claimed_groups, groups_of, read_config
+from shardkv_addons.backup.stores.clusters import BackedUpCluster, groups_of, read_config, registered_groups
 from shardkv_addons.backup.stores.store import Store
 
 
@@ -107,7 +107,7 @@ class Timeline:
         backups = self._cluster.backups
         config = await read_config(self._store, backups[-1])
         archived = await self.windows.series_by_group(self._cluster.name)
-        known = self._cluster.groups | claimed_groups(config)
+        known = self._cluster.groups | registered_groups(config)
         if known.isdisjoint((group.gid, int(group.incarnation, 16)) for group in archived):
             archived = {}  # The archive is of another cluster with the same name.
         highest_terms = dict(terms or {})
@@ -207,13 +207,13 @@ def _stored_joins(
     A group that has departed since that backup gets no join, so that it counts as "lost, or had left".
     """
     present = groups_of(newest)
-    claimed = claimed_groups(config)
+    registered = registered_groups(config)
     former = [join for join in config.claims if join.lost or (join.gid, join.incarnation) not in present]
     for group, all_series in archived.items():
         identity = group.gid, int(group.incarnation, 16)
         if has_left(all_series):
             present.discard(identity)
-        elif identity not in claimed:
+        elif identity not in registered:
             present.add(identity)
     # The number of a join matters only for a group that no backup has.
     joined = newest.config_num + 1
@@ -239,6 +239,6 @@ async def running_terms(dialer: Dialer, config: Config) -> dict[ArchivedGroup, T
         statuses = await asyncio.gather(*requests)
         return max((status.term for status in statuses if status and status.gid == gid), default=0)
 
-    groups = [ArchivedGroup(gid, f"{incarnation:016x}") for gid, incarnation in config.claims.items()]
+    groups = [ArchivedGroup(gid, f"{incarnation:016x}") for gid, incarnation in config.incarnations.items()]
     terms = await asyncio.gather(*(highest_term(group.gid) for group in groups))
     return dict(zip(groups, terms, strict=True))

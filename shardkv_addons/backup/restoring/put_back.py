@@ -110,7 +110,7 @@ async def lost_groups(
     joins = await controller.joins(timeout)
     for join in joins:
         gid = join.gid
-        was_replaced_before = gid in backed_up and config.claims.get(gid) == backed_up[gid]
+        was_replaced_before = gid in backed_up and config.incarnations.get(gid) == backed_up[gid]
         if join.lost and (join.joined > manifest.config_num or (gid in backed_up and not was_replaced_before)):
             lost.add((gid, join.incarnation))
     if lost and windows:
@@ -212,7 +212,7 @@ async def archive_end_ms(
 
     def is_lost(series: SeriesEnd) -> bool:
         gid = series.group.gid  # A new group may have this number by now.
-        is_current = gid in config.groups and config.claims.get(gid) == int(series.group.incarnation, 16)
+        is_current = gid in config.groups and config.incarnations.get(gid) == int(series.group.incarnation, 16)
         if gid not in lost or is_current:
             return False
         of_lost.append(series)

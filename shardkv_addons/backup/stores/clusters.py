@@ -4,8 +4,8 @@ A name is not enough, because a cluster that is founded again with the same cert
 cluster is identified by the random incarnations of its groups.
 
 Clusters with the same name are *namesakes*. Two backups with one cluster name are of the same cluster if they
-share a group. If they share none, the groups' claims of their joins in the later backup's shard map decide:
-they also list the groups that the cluster once had.
+share a group. If they share none, the groups' registrations of their joins in the later backup's shard map
+decide: they also list the groups that the cluster once had.
 
 Operators select a cluster by its *label*: NAME, or NAME/INCARNATION if it has a namesake.
 """
@@ -54,12 +54,12 @@ def groups_of(manifest: Manifest) -> set[GroupIdentity]:
     return {(gid, int(group.incarnation, 16)) for gid, group in manifest.all_groups()}
 
 
-def claimed_groups(config: pb.Config) -> set[GroupIdentity]:
+def registered_groups(config: pb.Config) -> set[GroupIdentity]:
     """The groups that a cluster has or once had. The result is empty for a state that 0.8 has exported."""
     return {
-        (claim.gid, claim.incarnation)
-        for claim in config.claims
-        if claim.incarnation not in (0, ANY_INCARNATION)
+        (record.gid, record.incarnation)
+        for record in config.claims
+        if record.incarnation not in (0, ANY_INCARNATION)
     }
 
 
@@ -104,7 +104,7 @@ async def _find_owner(
 def _has_replaced_groups(cluster: BackedUpCluster, manifest: Manifest, config: pb.Config) -> bool:
     """Whether a backup that has none of a cluster's known groups is of that cluster nevertheless."""
     if config.claims:
-        return bool(cluster.groups & claimed_groups(config))
+        return bool(cluster.groups & registered_groups(config))
     # Controllers up to 0.8 export no former groups. But replacements have joined after the previous backup,
     # whereas a new cluster numbers its configurations, and usually its groups, from 1 again.
     previous = cluster.backups[-1]
@@ -122,7 +122,7 @@ async def had_left_before(store: Store, manifest: Manifest, gid: int, joined: in
     """
     if joined > manifest.config_num:
         return False
-    # A backup also lacks a group of its map that has not claimed its join yet.
+    # A backup also lacks a group of its map that has not registered its join yet.
     config = await read_config(store, manifest)  # It is empty if it is unreadable, which proves nothing.
     return bool(config.groups) and all((group.gid, group.joined) != (gid, joined) for group in config.groups)
 

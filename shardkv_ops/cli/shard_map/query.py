@@ -41,7 +41,9 @@ def config_json(config: Config, only: Shard | None = None) -> dict[str, object]:
         "groups": {str(group.gid): list(group.addresses) for group in groups},
         # The incarnation that each group has registered, and the configuration in which it joined.
         "incarnations": {
-            str(group.gid): f"{config.claims[group.gid]:016x}" for group in groups if group.gid in config.claims
+            str(group.gid): f"{config.incarnations[group.gid]:016x}"
+            for group in groups
+            if group.gid in config.incarnations
         },
         "joined": {str(group.gid): group.joined for group in groups},
     }

@@ -225,7 +225,7 @@ class Overview:
 
     def is_other_incarnation(self, gid: Gid, status: ReplicaStatus) -> bool:
         """Whether this replica belongs to a group that has started on new disks since it joined."""
-        registered = self.config.claims.get(gid, 0)
+        registered = self.config.incarnations.get(gid, 0)
         return bool(registered) and status.incarnation not in ("", f"{registered:016x}")
 
     def has_lost_disks(self, gid: Gid) -> bool:

@@ -454,7 +454,7 @@ def _unassigned_shards(overview: Overview) -> list[Problem]:
 
 def _wrong_incarnation(overview: Overview, gid: Gid) -> list[Problem]:
     """Report a group whose incarnation differs from the one in the shard map. Such a group serves nothing."""
-    registered = overview.config.claims.get(gid, 0)
+    registered = overview.config.incarnations.get(gid, 0)
     statuses = reachable(overview.groups[gid]).values()
     if any(status.has_wrong_disk for status in statuses):
         # A replica that still has its old disk rejects this one, so the data may exist. The advice for that

@@ -34,8 +34,8 @@ def may_give_up(overview: Overview, gid: Gid) -> bool:
 
 
 def is_new_and_unneeded(overview: Overview, gid: Gid) -> bool:
-    """A group gets no data until it has claimed its join. A recovery of the controllers may lose that claim."""
-    is_new = gid in overview.config.groups and not overview.config.claims.get(gid)
+    """A group gets no data until it has registered its join. Recovering the controllers may undo that."""
+    is_new = gid in overview.config.groups and not overview.config.incarnations.get(gid)
     return is_new and not overview.awaits_rebuild and not run_at_once(unavailable_shards(overview))
 
 

@@ -159,7 +159,7 @@ class PreflightChecks:
             f"group {gid} has no leader that replies, so any data that it has stays unavailable: start or "
             "repair it"
             for gid in sorted(down)
-            if overview.config.claims.get(gid)  # A group gets no data until it has claimed its join.
+            if overview.config.incarnations.get(gid)  # A group gets no data until it has registered its join.
         ]
         return "; ".join(filter(None, [*warnings, warning]))
 
@@ -293,8 +293,10 @@ class PreflightChecks:
         return None if status.leader else f"{address} knows no leader"
 
     def _has_joined_here(self, gid: Gid, incarnation: int) -> bool:
-        claims = self._server.machine.claims()
-        return any(claim.gid == gid and claim.incarnation in (incarnation, ANY_INCARNATION) for claim in claims)
+        records = self._server.machine.join_records()
+        return any(
+            record.gid == gid and record.incarnation in (incarnation, ANY_INCARNATION) for record in records
+        )
 
     # ---- Access control
 

@@ -176,7 +176,7 @@ def read_identity(directory: Directory, where: str) -> Identity | None:
     return None
 
 
-async def claim_directory(directory: Directory, wanted: Identity, where: str) -> Identity:
+async def adopt_directory(directory: Directory, wanted: Identity, where: str) -> Identity:
     """Check that the directory belongs to this replica, or initialize a new one. Returns its identity.
 
     Raises WrongDirectory for another replica's data or for different initial members. Raises CorruptLog if the

@@ -60,7 +60,7 @@ from shardkv_ops.observe.exporting.metrics import Metrics, replica_metrics
 from shardkv_ops.process.directory.identity import (
     CannotStart,
     Identity,
-    claim_directory,
+    adopt_directory,
     learn_cluster,
     open_data,
 )
@@ -125,7 +125,7 @@ async def serve(options: ProcessOptions) -> None:
         if certificates is not None:
             certificates.holder = Holder.replica(options.member, split_address(options.address)[0])
         await check_member_versions(directory, options, certificates, secrets)
-        identity = await claim_directory(directory, Identity.new(options, rng), str(options.data.absolute()))
+        identity = await adopt_directory(directory, Identity.new(options, rng), str(options.data.absolute()))
         check_recorded_level(identity)
         # This must follow the check that the directory belongs to this replica. If the identity file is
         # private, then so are the replica's other files, and any that are not belong to the user.

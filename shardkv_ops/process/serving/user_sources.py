@@ -137,7 +137,7 @@ class GroupUsers:
 
         copy.on_change = on_update
         client = ControllerClient(server.controllers, server.outward_dialer, interfaces.rng)
-        client.member = server.claim
+        client.member = server.last_join
         if not self._has_tls:
             client.unseal = partial(unseal, secrets, ACCOUNTS)
         self._peers = PeerUsers(copy, server.replica, interfaces.dialer, client.unseal)

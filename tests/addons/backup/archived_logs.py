@@ -59,7 +59,7 @@ class Log:
         self.now_ms = START
         self.lag_ms = 0  # After an outage, the group's time is this far behind the wall clock.
         self.write(commands.begin(gid))
-        self.write(commands.claimed(gid, 1))
+        self.write(commands.registered(gid, 1))
         if learns:
             self.learn(CREATED)
 

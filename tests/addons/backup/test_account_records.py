@@ -14,7 +14,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv_addons.backup.archiving.archiver import Archiver
 from shardkv_addons.backup.history.account_records import AccountRecorder, list_records, read_record
 from shardkv_addons.backup.manifest import BackupError, Damaged
-from shardkv_addons.backup.stores.clusters import claimed_groups
+from shardkv_addons.backup.stores.clusters import registered_groups
 from shardkv_addons.backup.stores.encryption import BackupKey, EncryptedStore
 from shardkv_ops.admin.access import revocations
 from shardkv_ops.admin.errors import Failed
@@ -122,7 +122,7 @@ def test_a_round_fails_without_its_record_but_archives_the_logs():
 @in_world(groups=(1,), controllers=1, replicas=1)
 async def test_an_exported_state_identifies_its_cluster(world: World) -> None:
     state = pb.ExportedState.FromString(await world.controller.export_state(None, 30))
-    assert claimed_groups(state.config) == await world.controller.incarnations(30) != set()
+    assert registered_groups(state.config) == await world.controller.incarnations(30) != set()
 
 
 def test_a_restore_with_the_secret_revokes_an_old_certificate_of_the_only_admin(monkeypatch):

@@ -30,7 +30,7 @@ class ChangingCluster(Cluster):
         self.store, self.fields, self.leased_indexes = InMemory(), {}, []
 
     async def query(self, num, timeout):
-        return replace(await super().query(num, timeout), **{"num": 2, "claims": {1: 1}, **self.fields})
+        return replace(await super().query(num, timeout), **{"num": 2, "incarnations": {1: 1}, **self.fields})
 
     async def call(self, address, method, payload, timeout):
         if method == "kv.log" and (request := pb.LogRequest.FromString(payload)).lease.archiver:
@@ -65,7 +65,7 @@ async def test_the_archive_continues_a_backup_that_has_the_last_entry_of_the_gap
 @pytest.mark.parametrize("has_predecessor", [False, True])
 @pytest.mark.parametrize(
     ("fields", "is_continued"),
-    [({}, False), ({"num": 1}, True), ({"groups": {}}, True), ({"claims": {1: 2}}, True)],
+    [({}, False), ({"num": 1}, True), ({"groups": {}}, True), ({"incarnations": {1: 2}}, True)],
     ids=["joined after the backup", "unknown to a map as old as the backup", "left", "replaced"],
 )
 @in_virtual_time

@@ -587,7 +587,7 @@ async def test_a_draining_group_is_archived_beside_a_new_one_with_its_number(sit
     world.invariants.forget(2)
     world.invariants.on_ready = world.invariants.watch = lambda *arguments: None  # They know one group 2 only.
     (old,) = world.of(2)
-    world.kill(old)  # Otherwise it would claim the new join.
+    world.kill(old)  # Otherwise it would register the new join.
     await world.start(world._add(2, 1, {1: "other:1"}))
     join = pb.Join(groups=[pb.Group(gid=2, addresses=["other:1"])])
     await world.controller.admin(pb.AdminRequest(join=join), 10)

@@ -97,7 +97,11 @@ async def test_the_controllers_omit_only_the_shards(world):
     request = ctl.QueryRequest(latest=True, without_shards=True)
     assert not ctl.Config.FromString(await world.controller.call("ctl.query", request, 5)).shards
     whole, part = await world.controller.query(None, 5), await world.controller.query_groups(5)
-    assert whole.claims and (part.num, part.groups, part.claims) == (whole.num, whole.groups, whole.claims)
+    assert whole.incarnations and (part.num, part.groups, part.incarnations) == (
+        whole.num,
+        whole.groups,
+        whole.incarnations,
+    )
 
 
 # ---- Slow and unreachable groups

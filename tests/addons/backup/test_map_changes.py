@@ -182,7 +182,7 @@ async def test_a_group_that_joins_and_gets_a_shard_during_the_cut_is_added(world
 
 
 @in_world(groups=(1,), controllers=1, replicas=1, shards=2)
-async def test_a_group_that_has_not_claimed_its_join_counts_as_joining_later(world):
+async def test_a_group_that_has_not_registered_its_join_counts_as_joining_later(world):
     pairs = await fill(world)
     (address,) = await world.start_group(2)
     world.network.isolate(address, world.controllers)
@@ -208,7 +208,8 @@ async def test_two_groups_with_one_number_need_a_format_that_older_releases_reje
     pairs = await fill(world)
     await leave_without_handover(world)
     world.invariants = mock.Mock()  # They identify a group by its number.
-    world.network.isolate(world.of(2)[0].address, world.controllers)  # Otherwise it would claim the next join.
+    # Otherwise it would register the next join.
+    world.network.isolate(world.of(2)[0].address, world.controllers)
     successor = world._add(2, 1, {1: "successor:1"})
     await world.start(successor)
     join = ctl.Join(groups=[ctl.Group(gid=2, addresses=[successor.address])])
@@ -275,7 +276,7 @@ async def test_a_write_during_the_cut_belongs_to_the_backup_by_the_clock_of_its_
 
 
 @in_world(groups=(), controllers=1, replicas=1, shards=1)
-async def test_a_backup_waits_for_the_first_group_to_claim_its_join(world):
+async def test_a_backup_waits_for_the_first_group_to_register_its_join(world):
     (address,) = await world.start_group(1)
     world.network.isolate(address, world.controllers)
     await world.join(1)

@@ -19,7 +19,7 @@ from tests.sim.world import World, in_world
 
 async def manifest_of(world: World) -> Manifest:
     config = await world.config()
-    parts = {gid: GroupBackup(1, 1, f"{config.claims[gid]:016x}") for gid in config.groups}
+    parts = {gid: GroupBackup(1, 1, f"{config.incarnations[gid]:016x}") for gid in config.groups}
     return Manifest("id", "cluster", config.num, 1, groups=parts)
 
 

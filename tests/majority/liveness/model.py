@@ -20,7 +20,7 @@ WRITE = (Space.ENOUGH,)
 class Group:
     voter_sets: Sequence[Set[str]]  # The voters' addresses. There are two sets during a membership change.
     leader: str = ""
-    has_claimed: bool = True  # The controllers have recorded its disks. It gets no shard before that.
+    is_registered: bool = True  # The controllers have recorded its disks. It gets no shard before that.
     lagging: Set[str] = frozenset()  # The running replicas whose commit index is below the leader's.
 
 
@@ -122,7 +122,7 @@ class Model:
 
     def must_move(self, source: int, target: int) -> bool:
         """Whether a move must end. With equal groups, whether a split or a merge must end."""
-        is_new = target in self.groups and not self.groups[target].has_claimed
+        is_new = target in self.groups and not self.groups[target].is_registered
         return self.can_cooperate({CONTROLLER: COMMIT if is_new else READ, source: COMMIT} | {target: WRITE})
 
     def must_resolve(self, gids: Set[int]) -> bool:

@@ -102,12 +102,12 @@ def _group_of(process: Process, running: list[Process]) -> Group:
     addresses = {**process.peers, **membership.addresses}
     voter_sets = [{addresses[number] for number in each} for each in (membership.voters, membership.outgoing)]
     leader = process.address if process.raft.is_leader else ""
-    has_claimed = process.gid == CONTROLLER or bool(process.group.machine.ownership.joins[0])
+    is_registered = process.gid == CONTROLLER or bool(process.group.machine.ownership.joins[0])
     replicas = [each for each in running if each.gid == process.gid]
     lagging = {
         each.address for each in replicas if each.raft.core.commit_index < process.raft.core.commit_index
     }
-    return Group([each for each in voter_sets if each], leader, has_claimed, lagging)
+    return Group([each for each in voter_sets if each], leader, is_registered, lagging)
 
 
 def applied_entries(world: World) -> int:

@@ -19,7 +19,7 @@ from shardkv_ops.cli.main import main
 from shardkv_ops.local.ports import free_port_base
 from shardkv_ops.node import machine
 from shardkv_ops.node.agent import MAGIC, NODE_FILE, VERSION
-from shardkv_ops.node.checks import claim_ports
+from shardkv_ops.node.checks import lock_ports
 from shardkv_ops.node.options import SupervisorOptions, cgroup_limits, metrics_address, ports_of, slots_for
 from shardkv_ops.observe.diagnosing.node_summary import placement_problems
 from shardkv_ops.process.cluster_wide.preflight import PreflightChecks
@@ -97,7 +97,7 @@ def test_used_ports_are_rejected():
         assert_rejected(f"--port {port}", f"port {port + 5} is in use")
     other = SupervisorOptions("127.0.0.1", port, (), Path("other"), 1)
     with ExitStack() as locks:
-        claim_ports(other, other.describe(None), True, locks)
+        lock_ports(other, other.describe(None), True, locks)
         assert_rejected(f"--port {port + 10}", "another node")
 
 

@@ -14,7 +14,7 @@ from shardkv.raft.monitoring import status as raft_status
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import open_wal
 from shardkv_ops.observe.symptoms.replica_problems import replica_notes
-from shardkv_ops.process.directory.identity import Identity, claim_directory
+from shardkv_ops.process.directory.identity import Identity, adopt_directory
 from tests.sim.environment.disk import last_batch
 from tests.sim.raft.group import RaftWorld, in_world
 
@@ -27,7 +27,7 @@ def start(path: Path, appends: int = 0) -> HardState:
     async def main() -> HardState:
         directory = RealDirectory(path)
         try:
-            await claim_directory(directory, Identity("c", 1, 1, "memory", 7, {1: "n1"}), "/data")
+            await adopt_directory(directory, Identity("c", 1, 1, "memory", 7, {1: "n1"}), "/data")
             # The segment rolls over every few appends.
             wal, recovered = await open_wal(directory, Random(1), 300)
             for n in range(recovered.last_index + 1, recovered.last_index + 1 + appends):

@@ -208,14 +208,14 @@ def test_a_message_for_the_previous_replica_at_our_address_does_not_affect_our_d
 # ---- The identity of a directory
 
 
-def claimed(disk: SimDisk, replica: int = 1, first: dict[int, str] | None = None, seed: int = 1) -> Identity:
+def adopted(disk: SimDisk, replica: int = 1, first: dict[int, str] | None = None, seed: int = 1) -> Identity:
     wanted = Identity(
         "c", 1, replica, "memory", Random(seed).getrandbits(64), THREE if first is None else first
     )
     found: list[Identity] = []
 
     async def scenario() -> None:
-        found.append(await identity.claim_directory(disk.open(), wanted, "/data"))
+        found.append(await identity.adopt_directory(disk.open(), wanted, "/data"))
 
     run(scenario())
     return found[0]
@@ -223,24 +223,24 @@ def claimed(disk: SimDisk, replica: int = 1, first: dict[int, str] | None = None
 
 def test_a_restart_keeps_the_incarnation_and_the_first_members() -> None:
     disk = SimDisk(Random(1))
-    first = claimed(disk)
-    assert claimed(disk, seed=2) == first
+    first = adopted(disk)
+    assert adopted(disk, seed=2) == first
     moved = {1: "m1", 2: "n2", 3: "n3"}
-    again = claimed(disk, first=moved, seed=3)
+    again = adopted(disk, first=moved, seed=3)
     assert again == first, "addresses may change, and the log says where they are"
     assert again.disks(moved).addresses(known({})) == moved
     elsewhere = Membership(frozenset(THREE), addresses={**THREE, 1: "z1"})
     assert again.disks(moved).addresses(elsewhere)[1] == "z1", "a command may have changed the address since"
-    assert claimed(disk, first={}, seed=4) == first, "--join gives only this replica's address"
+    assert adopted(disk, first={}, seed=4) == first, "--join gives only this replica's address"
 
 
 @pytest.mark.parametrize("other", [{1: "n1"}, {1: "n1", 2: "n2"}, {**THREE, 4: "n4"}])
 def test_a_different_member_list_is_rejected_with_both_lists(other: dict[int, str]) -> None:
     disk = SimDisk(Random(1))
-    claimed(disk)
+    adopted(disk)
     before = dict(disk.files)
     with pytest.raises(WrongDirectory) as refused:
-        claimed(disk, first=other)
+        adopted(disk, first=other)
     for members in (THREE, other):
         assert ", ".join(f"{node} at {at}" for node, at in members.items()) in str(refused.value)
     assert disk.files == before
@@ -248,28 +248,28 @@ def test_a_different_member_list_is_rejected_with_both_lists(other: dict[int, st
 
 def test_a_replica_that_joined_later_does_not_become_a_first_member() -> None:
     disk = SimDisk(Random(1))
-    claimed(disk, replica=4, first={})
+    adopted(disk, replica=4, first={})
     with pytest.raises(WrongDirectory, match="--join"):
-        claimed(disk, replica=4, first={**THREE, 4: "n4"})
+        adopted(disk, replica=4, first={**THREE, 4: "n4"})
 
 
 @pytest.mark.parametrize("stride", cases([9, 1], fast=1))
 def test_a_flipped_bit_in_the_identity_is_found(stride: int) -> None:
     disk = SimDisk(Random(1))
-    claimed(disk)
+    adopted(disk)
     whole = disk.files[IDENTITY]
     for bit in range(0, 8 * len(whole), stride):
         damaged = bytearray(whole)
         damaged[bit // 8] ^= 1 << bit % 8
         disk.put(IDENTITY, bytes(damaged))
         try:
-            found = claimed(disk)
+            found = adopted(disk)
         except WrongDirectory:
             continue
         assert found == Identity.decode(whole), f"bit {bit} changed what it says"
     disk.put(IDENTITY, whole[:-20])
     with pytest.raises(WrongDirectory, match=f"/data/{IDENTITY}"):
-        claimed(disk)
+        adopted(disk)
 
 
 # ---- Groups that lose disks

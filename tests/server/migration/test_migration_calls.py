@@ -28,7 +28,7 @@ from tests.state.source_group import Source
 EPOCH = LOST.num
 RETURNED = Change(3, moves=(Move(1, b"", b"", TWO, ONE),))
 
-# A group cannot tell whether a later join of its id is its own until it has tried to claim that join.
+# A group cannot tell whether a later join of its id is its own until it has tried to register that join.
 for_each_addressee = pytest.mark.parametrize(
     ("addressee", "is_this_group", "is_other_group"),
     [

@@ -196,12 +196,14 @@ REJOINED = Change(2, joined=(replace(TWO, joined=2),))
 
 
 @in_virtual_time
-async def test_a_group_claims_a_new_join_of_its_id_before_it_learns_it():
+async def test_a_group_registers_a_new_join_of_its_id_before_it_learns_it():
     async with Target() as leader:
-        leader.controllers.claim = controller_double(claim=[AdminReply(num=REJOINED.num)]).claim
+        leader.controllers.register_join = controller_double(
+            register_join=[AdminReply(num=REJOINED.num)]
+        ).register_join
         leader.controllers.log.append(REJOINED)
         await asyncio.sleep(1.0)
-        claim = commands.claimed(leader.machine.incarnation, REJOINED.num)
+        claim = commands.registered(leader.machine.incarnation, REJOINED.num)
         assert leader.other_commands() == [claim, learn(REJOINED)]
 
 
@@ -209,15 +211,17 @@ async def test_a_group_claims_a_new_join_of_its_id_before_it_learns_it():
 @in_virtual_time
 async def test_the_join_of_another_incarnation_is_recorded_once_and_never_learned(is_known):
     async with Target() as leader:
-        record = commands.claimed(leader.machine.incarnation, 0, REJOINED.num)
+        record = commands.registered(leader.machine.incarnation, 0, REJOINED.num)
         if is_known:
             leader.apply(record)
         rejection = AdminRefused(RejectionCode.OTHER_INCARNATION, "it is claimed", REJOINED.num)
-        leader.controllers.claim = controller_double(claim=rejection).claim
+        leader.controllers.register_join = controller_double(register_join=rejection).register_join
         leader.controllers.log.append(REJOINED)
         await asyncio.sleep(1.0)
         assert leader.other_commands() == ([] if is_known else [record])
-        assert leader.controllers.claim.call_count == 1, "the next claim waits for another configuration"
+        assert leader.controllers.register_join.call_count == 1, (
+            "the next claim waits for another configuration"
+        )
 
 
 @in_virtual_time
@@ -239,13 +243,13 @@ async def test_a_group_registers_its_voters_until_the_map_has_them_and_logs_a_re
 
 
 @in_virtual_time
-async def test_a_claim_that_is_rejected_for_another_reason_records_nothing():
+async def test_a_registration_that_is_rejected_for_another_reason_records_nothing():
     async with Target() as leader:
         rejection = AdminRefused(RejectionCode.BAD_REQUEST, "the group has left", REJOINED.num)
-        leader.controllers.claim = controller_double(claim=rejection).claim
+        leader.controllers.register_join = controller_double(register_join=rejection).register_join
         leader.controllers.log.append(REJOINED)
         await asyncio.sleep(1.0)
-        assert leader.controllers.claim.called and not leader.proposals
+        assert leader.controllers.register_join.called and not leader.proposals
 
 
 # ---- Session entries

@@ -140,7 +140,7 @@ async def test_a_target_abandons_an_attempt_for_which_the_source_is_frozen_befor
 async def test_a_target_that_has_joined_again_leaves_the_cancellation_to_the_source(joined, gives_up):
     async with Target() as target:
         await target.copy(not_ready())
-        target.machine.ownership.record_claim(joined)
+        target.machine.ownership.record_registration(joined)
         target.move(1, TWO, ONE)
         await asyncio.sleep(2.0)
         assert target.other_commands() == [commands.give_up(1, 2)] * gives_up

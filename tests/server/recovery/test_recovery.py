@@ -307,7 +307,7 @@ async def test_an_uncommitted_take_back_counts_only_if_the_target_has_not_served
     epoch = site.shard_at(1).epoch
     # The target misses the return, and so goes on copying.
     with mock.patch.object(site.group(2).machine.ownership, "may_learn", return_value=False):
-        site.group(2).leader_tasks._claim = lambda joined: asyncio.sleep(1)
+        site.group(2).leader_tasks._register_join = lambda joined: asyncio.sleep(1)
         interception = survivor_with_uncommitted(site.world, 1, commands.take_back_unfrozen(1, epoch).__eq__)
         survivor, _ = await asyncio.gather(interception, world.move(1, 1))
         if has_target_served:

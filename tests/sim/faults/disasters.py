@@ -150,7 +150,7 @@ class Operator(Console):
             case ["admin", "leave", *gids, "--data-is-lost"] if set(map(int, gids)) <= set(self.lost):
                 words.append("--yes")
             case ["admin", "leave", gid] if int(gid) in self.lost:
-                pass  # It was lost before it had claimed its join.
+                pass  # It was lost before it had registered its join.
             case ["admin", "rebuild-map", *_]:
                 words.append("--yes")
             case ["admin", "raise-level", _, *_]:

@@ -99,7 +99,7 @@ class LargeCluster:
             for change in await client.changes(self.data.num, POLL_SECONDS, CALL_SECONDS):
                 self.data.learn(change)
                 for group in change.joined:
-                    self.spawn(self.groups[group.gid].claim_join())
+                    self.spawn(self.groups[group.gid].register_join())
 
     @property
     def leading_machine(self) -> ModelMachine | None:

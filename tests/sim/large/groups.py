@@ -45,8 +45,8 @@ class ModelGroup:
         self._running.remove(replica.replica)
         self._elect_if_due()
 
-    async def claim_join(self):
-        await self.controller.claim(self.gid, self.gid, 0, CALL_SECONDS)
+    async def register_join(self):
+        await self.controller.register_join(self.gid, self.gid, 0, CALL_SECONDS)
         self.has_joined = True
         self._begin_term(self.leader)
 

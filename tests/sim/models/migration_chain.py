@@ -57,7 +57,7 @@ class Chain:
         if mine.config_num < len(self.config):
             change = self.config[mine.config_num]
             if not mine.may_learn(change):
-                mine.record_claim(change.num)
+                mine.record_registration(change.num)
             mine.learn(change)
 
     # ---- Requests between groups, as in `server/migration/tasks.py`

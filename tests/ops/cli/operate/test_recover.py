@@ -25,7 +25,7 @@ from shardkv_ops.admin.members import file_owner, recovery
 from shardkv_ops.admin.members.file_owner import as_owner_of
 from shardkv_ops.admin.members.stored_members import READ_ATTEMPTS, UnlockedDirectory, read_stored_log
 from shardkv_ops.cli.main import main
-from shardkv_ops.process.directory.identity import Identity, claim_directory, read_identity
+from shardkv_ops.process.directory.identity import Identity, adopt_directory, read_identity
 from shardkv_ops.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
 from shardkv_ops.process.file_names import NODE_FILE
 from shardkv_ops.process.serving.wiring import ROCKS
@@ -55,7 +55,7 @@ def replica(tmp_path, peer):
         members = {number: own, 9: f"127.0.0.1:{(other or peer).getsockname()[1]}"}
         data = tmp_path / f"group-{gid}-{number}"
         with closing(RealDirectory(data)) as directory:
-            asyncio.run(claim_directory(directory, Identity("c", gid, number, "rocksdb", 7, members), ""))
+            asyncio.run(adopt_directory(directory, Identity("c", gid, number, "rocksdb", 7, members), ""))
         return data
 
     return create
