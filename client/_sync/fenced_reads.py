@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from shardkv.client._sync.driver import Driver
-from shardkv.client.core.commit.turns import call_on_loop
+from shardkv.client.core.commit.tickets import call_on_loop
 from shardkv.client.core.operations import READ_TRAFFIC
 from shardkv.client.errors import ShardKVError
 from shardkv.client.extended_core import ExtendedCore

@@ -21,7 +21,7 @@ from random import Random
 from typing import Any
 
 from shardkv.client.core.commit.coordinator import Coordinator
-from shardkv.client.core.commit.turns import ReservationClient
+from shardkv.client.core.commit.tickets import WaitQueueClient
 from shardkv.client.core.deadlines import DeadlineSweeper
 from shardkv.client.core.in_doubt import Barrier, InDoubtWrites, RangeDelete, UnresolvedWrite
 from shardkv.client.core.limits import LimitLearner
@@ -105,7 +105,7 @@ class ClerkCore:
         )
         if dialer.has_real_time:
             self.clocks.wall_clock = time.time
-        self.reservations = ReservationClient(
+        self.wait_queue = WaitQueueClient(
             dialer.start_call, self._router, rng, self._wait_for_map, self.operations.last_writes
         )
         self._coordinator = Coordinator(self, self._router, rng)
@@ -114,7 +114,7 @@ class ClerkCore:
             self._router,
             self.clocks,
             self.limits,
-            self.reservations,
+            self.wait_queue,
             self._coordinator,
             dialer,
             rng,
@@ -173,8 +173,8 @@ class ClerkCore:
         """Take a new write or barrier unless it can be routed now, and return whether it was taken."""
         may_overtake = (
             isinstance(operation, TransactionOperation)
-            and bool(self.reservations.active)
-            and self.reservations.may_overtake(operation.body)
+            and bool(self.wait_queue.active)
+            and self.wait_queue.may_overtake(operation.body)
         )
         in_doubt = self.in_doubt.ahead_of(operation, may_overtake)
         if isinstance(operation, RangeDelete):
@@ -288,7 +288,7 @@ class ClerkCore:
         if self.direct is not None:
             await self.direct.close()
         await self._end_streams()
-        self.reservations.close()
+        self.wait_queue.close()
         await self.limits.close()
         await self._give_up_holdings()
         self._is_giving_up = False

@@ -1,4 +1,4 @@
-"""The local locks by which a clerk's callers take turns at the keys on which their transactions conflict."""
+"""The local locks by which a clerk's callers queue for the keys on which their transactions conflict."""
 
 from collections.abc import Callable, Iterable
 from weakref import WeakValueDictionary

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from shardkv.client.core.commit.turns import Reservation
+from shardkv.client.core.commit.tickets import QueueTicket
 from shardkv.client.core.runtime.finalizers import call_when_collected
 from shardkv.client.errors import ShardKVError
 
@@ -22,6 +22,6 @@ class WaitGuard:
     def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
         self.was_interrupted = kind is not None and not issubclass(kind, ShardKVError)
 
-    def adopt(self, reservation: Reservation, loop: asyncio.AbstractEventLoop) -> None:
-        """Make the reservation leave its queues once no attempt exists, even if the clean-up is interrupted."""
-        call_when_collected(self, loop, reservation.leave, lambda: not reservation.has_left)
+    def adopt(self, ticket: QueueTicket, loop: asyncio.AbstractEventLoop) -> None:
+        """Make the ticket leave its queues once no attempt exists, even if the clean-up is interrupted."""
+        call_when_collected(self, loop, ticket.leave, lambda: not ticket.has_left)

@@ -26,9 +26,9 @@ from shardkv.access.payloads import (
     parse,
     reads_all,
     restrict_changes_request,
+    restrict_footprint,
     restrict_history,
     restrict_query,
-    restrict_reservation,
     snapshot_request,
 )
 from shardkv.access.prefix_checks import CALLS_WITH_PREFIX_CHECKS, prefix_denial
@@ -320,7 +320,7 @@ class AccessControl:
             return self._with_visibility(caller, method, payload)
         if method == "kv.reserve":
             user = self._restricted_user(caller)
-            return restrict_reservation(user, payload) if user is not None else payload
+            return restrict_footprint(user, payload) if user is not None else payload
         if method == "kv.watch":
             return self._mark_denied_watches(caller, payload)
         if method == "kv.snapshot":

@@ -10,7 +10,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import User
 from shardkv.shardctrler.queries.visibility import KeyVisibility
-from shardkv.wire.kv import frames, turns
+from shardkv.wire.kv import frames, wait_queue
 from shardkv.wire.kv.frames import (
     DELETE_RANGE,
     RANGE,
@@ -95,14 +95,14 @@ def _forbids_body(user: User, packed: bytes) -> bool:
     return not (may_scan_all and user.may_access(body.keys))
 
 
-def restrict_reservation(user: User, payload: bytes) -> bytes:
+def restrict_footprint(user: User, payload: bytes) -> bytes:
     """Cut the covers of a wide transaction down to the user's prefixes, which its clerk does not know."""
     try:
-        request = turns.unpack_request(payload)
+        request = wait_queue.unpack_request(payload)
         body = unpack(request.footprint)
     except MalformedFrame:
         return payload
-    # A cover is a range with a tag (`wire/kv/turns.py`).
+    # A cover is a range with a tag (`wire/kv/wait_queue.py`).
     covers = [(start, end, tag) for start, end, tag in body.ranges if tag]
     if not covers:
         return payload
@@ -116,7 +116,7 @@ def restrict_reservation(user: User, payload: bytes) -> bytes:
             if common_start < common_end or not common_end:
                 ranges.append((common_start, common_end, tag))
     footprint = pack(replace(body, ranges=tuple(ranges)))
-    return turns.pack_request(request._replace(footprint=footprint))
+    return wait_queue.pack_request(request._replace(footprint=footprint))
 
 
 def _outermost(prefixes: Iterable[bytes]) -> list[bytes]:
@@ -128,10 +128,10 @@ def _outermost(prefixes: Iterable[bytes]) -> list[bytes]:
     return outermost
 
 
-def forbids_reservation(user: User, payload: bytes) -> bool:
+def forbids_footprint(user: User, payload: bytes) -> bool:
     """Whether a request would reserve a key outside the user's prefixes."""
     try:
-        request = turns.unpack_request(restrict_reservation(user, payload))
+        request = wait_queue.unpack_request(restrict_footprint(user, payload))
         return _forbids_body(user, request.footprint)
     except MalformedFrame:
         return False  # It reserves nothing: it has no footprint, or the server will reject it.

@@ -14,7 +14,7 @@ from random import Random
 
 from shardkv.client._async.clerk import AsyncShardClerk
 from shardkv.client.change_history.pager import PastChange
-from shardkv.client.core.commit.turns import Reservation
+from shardkv.client.core.commit.tickets import QueueTicket
 from shardkv.client.errors import (
     BeingRestored,
     Busy,
@@ -173,19 +173,19 @@ class Gateway:
                 )
 
     def should_wait_first(self, body: Body) -> bool:
-        """Whether a transaction of the current caller should wait for a turn before its first attempt."""
+        """Whether a transaction of the current caller should wait for a grant before its first attempt."""
         clerk = self._pool.peek(_login_of(PRINCIPAL.get()))
-        return clerk is not None and ClerkInternals(clerk).clerk_core.reservations.should_wait_first(body)
+        return clerk is not None and ClerkInternals(clerk).clerk_core.wait_queue.should_wait_first(body)
 
     @contextmanager
-    def reservation(self) -> Iterator[Reservation]:
-        """Lend a reservation to a transaction of the current caller. Raises CallFailed."""
+    def ticket(self) -> Iterator[QueueTicket]:
+        """Lend a ticket to a transaction of the current caller. Raises CallFailed."""
         with self._pool.use(_login_of(PRINCIPAL.get())) as clerk:
-            reservation = Reservation(ClerkInternals(clerk).clerk_core.reservations)
+            ticket = QueueTicket(ClerkInternals(clerk).clerk_core.wait_queue)
             try:
-                yield reservation
+                yield ticket
             finally:
-                reservation.leave()
+                ticket.leave()
 
     async def read_atomic(self, keys: list[bytes], timeout: float) -> dict[bytes, bytes | None]:
         """Read the values that the keys had at one moment, for the current caller. Raises CallFailed."""

@@ -24,7 +24,7 @@ from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable, Data
 from shardkv.shardctrler.nodes.options import SUPERVISORS
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import NOT_CONFIRMED, WITHOUT_SIZES, Code, reject
-from shardkv.wire.kv import frames, lock_queue, turns
+from shardkv.wire.kv import frames, lock_queue, wait_queue
 from shardkv.wire.kv.frames import GET, PUT, SCAN_OP, Limits, after_prefix
 from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.kv.transactions import Body, pack
@@ -598,8 +598,8 @@ def test_a_user_may_wait_only_for_locks_that_it_may_write(authorizer: AccessCont
 
 def test_a_user_may_reserve_only_keys_that_it_may_write(authorizer: AccessControl) -> None:
     def may_reserve(user: str, **fields: tuple) -> bool:
-        request = turns.Request(turns.Action.GUARD, bytes(16), 0, pack(Body(**fields)))
-        return authorizer.rejection(caller(user), "kv.reserve", turns.pack_request(request)) is None
+        request = wait_queue.Request(wait_queue.Action.GUARD, bytes(16), 0, pack(Body(**fields)))
+        return authorizer.rejection(caller(user), "kv.reserve", wait_queue.pack_request(request)) is None
 
     own, other = ((frames.PUT, b"app/a", b""),), ((frames.PUT, b"other", b""),)
     assert may_reserve("app", writes=own, ranges=((b"app/", b"app0", b""),)) and may_reserve("rw", writes=other)
@@ -610,14 +610,14 @@ def test_a_user_may_reserve_only_keys_that_it_may_write(authorizer: AccessContro
 
 
 def test_the_covers_of_a_wide_reservation_are_cut_at_the_users_prefixes(authorizer: AccessControl) -> None:
-    covers = (b"a", b"app/m", turns.READ_COVER), (b"app/x", b"", turns.WRITE_COVER)
-    request = turns.Request(turns.Action.GUARD, bytes(16), 0, pack(Body(ranges=covers)))
-    payload = turns.pack_request(request)
+    covers = (b"a", b"app/m", wait_queue.READ_COVER), (b"app/x", b"", wait_queue.WRITE_COVER)
+    request = wait_queue.Request(wait_queue.Action.GUARD, bytes(16), 0, pack(Body(ranges=covers)))
+    payload = wait_queue.pack_request(request)
     assert authorizer.rejection(caller("app"), "kv.reserve", payload) is None
     assert authorizer.admit(caller("rw"), "kv.reserve", payload) == payload
-    admitted = turns.unpack_request(authorizer.admit(caller("app"), "kv.reserve", payload))
-    cut = (b"app/", b"app/m", turns.READ_COVER), (b"app/x", b"app0", turns.WRITE_COVER)
-    assert admitted.footprint == pack(Body(ranges=(*cut, (b"shared/", b"shared0", turns.WRITE_COVER))))
+    admitted = wait_queue.unpack_request(authorizer.admit(caller("app"), "kv.reserve", payload))
+    cut = (b"app/", b"app/m", wait_queue.READ_COVER), (b"app/x", b"app0", wait_queue.WRITE_COVER)
+    assert admitted.footprint == pack(Body(ranges=(*cut, (b"shared/", b"shared0", wait_queue.WRITE_COVER))))
 
 
 def test_the_history_of_a_range_needs_the_permission_to_read_all_of_it(authorizer: AccessControl) -> None:

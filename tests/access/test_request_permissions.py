@@ -4,15 +4,15 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.audit import describe_admin
-from shardkv.access.payloads import restrict_reservation
+from shardkv.access.payloads import restrict_footprint
 from shardkv.access.unary import BATCH_READS, login_in, permission_for
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Role, User
 from shardkv.wire.calls import Permission
-from shardkv.wire.kv import turns
+from shardkv.wire.kv import wait_queue
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.transactions import Body, pack, unpack
-from shardkv.wire.kv.turns import READ_COVER
+from shardkv.wire.kv.wait_queue import READ_COVER
 
 READ, WRITE = Permission.READ, Permission.WRITE
 
@@ -59,8 +59,8 @@ def test_a_call_without_metadata_has_no_login():
 )
 def test_a_cover_is_cut_to_its_overlaps_with_the_users_prefixes(prefixes, cover, cut):
     footprint = pack(Body(ranges=((*cover, READ_COVER),), writes=((PUT, prefixes[0], b""),)))
-    payload = turns.pack_request(turns.Request(turns.Action.WAIT, bytes(16), 0, footprint))
-    restricted = turns.unpack_request(restrict_reservation(User("u", Role.READ_WRITE, prefixes), payload))
+    payload = wait_queue.pack_request(wait_queue.Request(wait_queue.Action.WAIT, bytes(16), 0, footprint))
+    restricted = wait_queue.unpack_request(restrict_footprint(User("u", Role.READ_WRITE, prefixes), payload))
     assert list(unpack(restricted.footprint).ranges) == [(*each, READ_COVER) for each in cut]
 
 

@@ -6,7 +6,7 @@ Any other count must grow by less than `NOISE_PER_EVENT`, so a leak of one item 
 from dataclasses import replace
 
 from shardkv.client.coordination import leases
-from shardkv.client.core.commit import turns
+from shardkv.client.core.commit import tickets
 from shardkv.raft.protocol.state import MAX_TIMED_BROADCASTS
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.reports import key_survival
@@ -26,7 +26,7 @@ LOWERED_LIMITS = [
     (heat, "MAX_COLUMNS", 8),
     (key_survival, "MAX_WITNESSES", 4),
     (leases, "OPTIONS", replace(leases.OPTIONS, max_contended_locks=4)),
-    (turns, "MAX_HOT_KEYS", 4),
+    (tickets, "MAX_HOT_KEYS", 4),
     (touches, "PAGES", 2),
 ]
 LOG_AGING = AgingOptions(interval_seconds=10.0, replay_entries=20, kept_entries=100)

@@ -8,13 +8,13 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk, Login, ShardClerk
-from shardkv.client._async.transactions import AsyncTurn
+from shardkv.client._async.transactions import AsyncLocalGrant
 from shardkv.client._sync import driver
 from shardkv.client.errors import OutcomeUnknown, TransactionClosed, TransactionConflict, TransactionMisused
 from shardkv.client.txn.contention import ContentionLocks
 from shardkv.wire.calls import Code, ok_reply
-from shardkv.wire.kv import turns
-from shardkv.wire.kv.turns import Action, Outcome
+from shardkv.wire.kv import wait_queue
+from shardkv.wire.kv.wait_queue import Action, Outcome
 from shardkv.wire.rpc.status import fetch_status
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import MUTE, OneGroup
@@ -85,26 +85,26 @@ async def test_a_block_in_an_exit_stack_lasts_until_the_stack_ends(group, clerk)
             await clerk.transact(nothing)
 
 
-# ---- Turns
+# ---- Grants
 
 
-class GroupWithTurns(OneGroup):
-    """It gives every transaction its turn at once."""
+class GroupWithGrants(OneGroup):
+    """It gives every transaction its grant at once."""
 
     def __init__(self):
         super().__init__()
         self.requests = []
 
     async def call(self, address, method, payload, timeout):
-        if method != turns.METHOD:
+        if method != wait_queue.METHOD:
             return await super().call(address, method, payload, timeout)
-        self.requests.append(turns.unpack_request(payload))
-        return ok_reply(turns.pack_reply(Outcome.FREE, 1))
+        self.requests.append(wait_queue.unpack_request(payload))
+        return ok_reply(wait_queue.pack_reply(Outcome.FREE, 1))
 
 
 @in_virtual_time
 async def test_all_attempts_share_one_place_in_the_queue_and_an_abandoned_transaction_leaves_it():
-    group, conflicts = GroupWithTurns(), [TransactionConflict("it has changed") for _ in range(2)]
+    group, conflicts = GroupWithGrants(), [TransactionConflict("it has changed") for _ in range(2)]
 
     async def increment(tx):
         await tx.incr("hot")
@@ -126,8 +126,8 @@ async def test_all_attempts_share_one_place_in_the_queue_and_an_abandoned_transa
 
 
 @in_virtual_time
-async def test_a_function_holds_its_turn_for_one_round_trip_of_reads():
-    group, read_frames = GroupWithTurns(), []
+async def test_a_function_holds_its_grant_for_one_round_trip_of_reads():
+    group, read_frames = GroupWithGrants(), []
 
     async def read_one_by_one(tx):
         group.frames.clear()
@@ -143,21 +143,21 @@ async def test_a_function_holds_its_turn_for_one_round_trip_of_reads():
 
 
 @in_virtual_time
-async def test_a_caller_that_has_given_up_a_local_turn_does_not_release_it_for_the_holder():
+async def test_a_caller_that_has_given_up_a_local_grant_does_not_release_it_for_the_holder():
     locks = ContentionLocks(asyncio.Lock)
-    holder, lock = AsyncTurn(locks, b"k"), locks.lock_for(b"k")
+    holder, lock = AsyncLocalGrant(locks, b"k"), locks.lock_for(b"k")
     async with holder:
-        async with AsyncTurn(locks, b"k", timeout=0.1):
+        async with AsyncLocalGrant(locks, b"k", timeout=0.1):
             pass
         assert lock.locked()
     assert not lock.locked()
 
 
 @in_virtual_time
-async def test_a_key_is_no_longer_contended_after_its_last_local_turn():
+async def test_a_key_is_no_longer_contended_after_its_last_local_grant():
     locks = ContentionLocks(asyncio.Lock)
-    turn = AsyncTurn(locks, b"k")
-    async with turn:
+    grant = AsyncLocalGrant(locks, b"k")
+    async with grant:
         assert locks.are_used
     assert not locks.are_used
 

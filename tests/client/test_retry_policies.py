@@ -9,7 +9,7 @@ from shardkv.client import DeadlineExceeded, SnapshotExpired
 from shardkv.client.snapshots.calls import SnapshotOptions
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames
-from tests.client.core.commit.reserving_leader import FREE, NARROW, Leader
+from tests.client.core.commit.granting_leader import FREE, NARROW, Leader
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
@@ -35,21 +35,21 @@ def intercept(world, method, reply_of):
     return counts
 
 
-# ---- Reservations
+# ---- Tickets
 
 
 @pytest.mark.parametrize("address", REPLICAS)
 @in_virtual_time
-async def test_a_reservation_follows_a_redirect_at_once(address):
+async def test_a_ticket_follows_a_redirect_at_once(address):
     leader = Leader(REPLICAS)
     leader.client.send_request = lambda to, method, payload, timeout, on_reply: on_reply(
         FREE if to == address else reject(Code.NOT_LEADER, address)
     )
-    assert (await leader.turn_for(NARROW)).has_turn and world_time() == 0
+    assert (await leader.grant_for(NARROW)).has_grant and world_time() == 0
 
 
 @in_virtual_time
-async def test_a_reservation_does_not_flood_a_group_without_a_leader():
+async def test_a_ticket_does_not_flood_a_group_without_a_leader():
     leader, loop = Leader(), asyncio.get_running_loop()
     leader.router.refresh = lambda: None
 
@@ -58,7 +58,7 @@ async def test_a_reservation_does_not_flood_a_group_without_a_leader():
         loop.call_later(0.001, on_reply, FREE if world_time() > 1 else reject(Code.NOT_LEADER, ""))
 
     leader.client.send_request = receive
-    assert (await leader.turn_for(NARROW)).has_turn and len(leader.requests) < 50
+    assert (await leader.grant_for(NARROW)).has_grant and len(leader.requests) < 50
 
 
 # ---- Lock queues

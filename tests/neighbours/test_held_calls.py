@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.server.contention.reservations import Waiters
-from shardkv.server.contention.turn_guards import Guards
+from shardkv.server.contention.guards import Guards
+from shardkv.server.contention.reservations import Reservations
 from shardkv.server.throttle import Bucket, ThrottleReason, WriteDelay, WriteThrottle
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc import held_calls
@@ -30,8 +30,8 @@ async def throttled():
 
 
 async def guarded():
-    guards = Guards(Waiters(lambda _: None))
-    holder = SimpleNamespace(guard=SimpleNamespace(held_writes={}), turn_seconds=HOLD_SECONDS)
+    guards = Guards(Reservations(lambda _: None))
+    holder = SimpleNamespace(guard=SimpleNamespace(held_writes={}), grant_seconds=HOLD_SECONDS)
     guards._holder_that_stops = lambda *_: holder
     section = frames.pack_section(1, bytes(16), 0, bytes([frames.PUT]), [1], [b"k"], [b"v"])
     await guards.hold_back(frames.pack_frame(frames.WRITE, 0, 0, [section]))

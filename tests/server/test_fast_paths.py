@@ -78,7 +78,7 @@ def report_a_base_latency(process: Process, patch: Patch) -> None:
 
 
 def guard_other_keys(process: Process, patch: Patch) -> None:
-    patch.setitem(process.group.turns.guarded, Mock(), Mock())
+    patch.setitem(process.group.wait_queue.guarded, Mock(), Mock())
 
 
 def slow_the_writers(process: Process, patch: Patch) -> None:

@@ -1,4 +1,4 @@
-"""Checks that transactions on hot keys take turns: `python -m tests.sim.contention --seeds N`.
+"""Checks that transactions on hot keys queue: `python -m tests.sim.contention --seeds N`.
 
 Workers run transactions of several kinds on four keys, beside plain reads and writes. Meanwhile a leader
 changes, a shard migrates, a waiter dies, freezes or runs a slow function, a client has many slow callers, or a
@@ -29,7 +29,7 @@ KINDS = ("get", "multi_get", "get_entry", "scan", "reverse scan", "atomic", "exe
 LEADER_FAULTS = ("crash", "transfer", "move")
 WAITER_FAULTS = ("dies", "freezes", "is slow")
 CLIENT_FAULTS = ("has slow callers", "is wide")
-SLOW_SECONDS = (0.1, 0.3, 0.45, 0.6, 2.0)  # Some functions end within their turn, and some do not.
+SLOW_SECONDS = (0.1, 0.3, 0.45, 0.6, 2.0)  # Some functions end within their grant, and some do not.
 WIDE_KINDS = ("reads", "rewrites", "overwrites", "scans")
 MAX_OVERTAKES = 3  # This many commits per worker may overtake a call.
 MAX_WIDE_ATTEMPTS = 4
@@ -174,13 +174,13 @@ class Contention:
         await asyncio.wait(tasks)
 
     async def lose_waiter(self, fault):
-        """Strike a transaction in its turn, or at a random moment of its call."""
-        clerk, has_turn = self.world.clerk(), asyncio.Event()
-        host, strikes_in_turn = self.world.host_of(clerk), self.rng.random() < 0.5
+        """Strike a transaction during its grant, or at a random moment of its call."""
+        clerk, has_grant = self.world.clerk(), asyncio.Event()
+        host, strikes_with_grant = self.world.host_of(clerk), self.rng.random() < 0.5
 
         async def before_commit(tx):
-            if tx._has_read_in_turn:
-                has_turn.set()
+            if tx._has_read_with_grant:
+                has_grant.set()
                 await asyncio.sleep(2.0 if fault == "is slow" else 0.01)
 
         async def call():
@@ -189,7 +189,7 @@ class Contention:
                     await self.transact(clerk, before_commit)
 
         task = host.context.run(asyncio.create_task, call())
-        await (has_turn.wait() if strikes_in_turn or fault == "is slow" else self.wait_for_commits(3))
+        await (has_grant.wait() if strikes_with_grant or fault == "is slow" else self.wait_for_commits(3))
         await asyncio.sleep(self.rng.uniform(0, 0.015))
         if fault == "freezes":
             host.pause()
@@ -284,7 +284,9 @@ async def scenario(seed):
             delay = max(delay, run.longest_call - usual_call)
         assert delay < LOST_WAITER_SECONDS, f"a waiter that {fault} has delayed the others by {delay:.2f} s"
     await asyncio.sleep(LOST_WAITER_SECONDS)
-    assert not any(len(process.server.turns) for gid in (1, 2) for process in world.of(gid) if process.server)
+    assert not any(
+        len(process.server.wait_queue) for gid in (1, 2) for process in world.of(gid) if process.server
+    )
     await world.close()
     return Counter({f"fault: {fault}": 1, "commits": len(run.commit_times), "plain calls": run.plain_calls})
 

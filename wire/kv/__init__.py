@@ -26,7 +26,7 @@ The calls that have messages of their own:
     snapshots.py        read snapshots
     read_fences.py      read fences
     lock_queue.py       waiting for a lock
-    turns.py            waiting for a transaction's turn at contended keys
+    wait_queue.py       the queue in which transactions wait for contended keys
 
 `key_ranges.py` has the sets of key ranges that some of these messages carry.
 

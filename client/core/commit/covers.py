@@ -1,11 +1,11 @@
-"""Fits any transaction's keys into one reservation, by merging neighbors into ranges, as in lock escalation.
+"""Fits any transaction's keys into one request, by merging neighbors into ranges, as in lock escalation.
 
-A transaction whose keys are contended *reserves* them (`turns.py`): it asks their groups for its turn on
+A transaction whose keys are contended queues for them (`tickets.py`): it asks their groups for a grant on
 those keys, during which other writers of them wait. The request lists the keys in a *footprint*, whose size is
-limited (`wire/kv/turns.py`). If they do not fit, neighbors are merged into ranges, called *covers*. With
+limited (`wire/kv/wait_queue.py`). If they do not fit, neighbors are merged into ranges, called *covers*. With
 room for two covers, the keys a, b, c, x and y become the ranges from a through c, and from x through y.
 
-A cover also contains keys that the transaction does not use. That only makes their writers wait for its turn.
+A cover also contains keys that the transaction does not use. That only makes their writers wait for its grant.
 This module is pure.
 """
 
@@ -16,7 +16,7 @@ from itertools import chain, pairwise
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.transactions import MAX_PART_KEYS, pack_fields
-from shardkv.wire.kv.turns import READ_COVER, WRITE_COVER
+from shardkv.wire.kv.wait_queue import READ_COVER, WRITE_COVER
 
 Range = tuple[bytes, bytes]  # An empty end is unbounded.
 
@@ -32,7 +32,7 @@ def pack_footprint(
     """Pack a footprint that contains these keys and ranges of one group. It is exact if they fit.
 
     A transaction `is_wide` if it has more keys or ranges, in all groups together, than `MAX_KEYS` in
-    `turns.py`. The footprint then has at least one cover, so that its turn is equally long in all
+    `tickets.py`. The footprint then has at least one cover, so that its grant is equally long in all
     groups.
     """
     lengths = [len(key) for key in chain(writes, reads, *ranges)]  # A range counts with both its bounds.
@@ -49,7 +49,7 @@ def _pack_exact(
 ) -> bytes:
     tagged = [(start, end, b"") for start, end in ranges]
     if is_wide:
-        # Any cover makes the turn a long one. This one adds no key, because it repeats the first item.
+        # Any cover makes the grant a long one. This one adds no key, because it repeats the first item.
         start, end = ranges[0] if ranges else _range_of((writes or reads)[0])
         tagged.append((start, end, READ_COVER))
     return _pack(writes, reads, tagged)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from random import Random
 
 from shardkv.client.core.commit.coordinator import Coordinator
-from shardkv.client.core.commit.turns import ReservationClient
+from shardkv.client.core.commit.tickets import WaitQueueClient
 from shardkv.client.core.in_doubt import RangeDelete
 from shardkv.client.core.limits import LimitLearner
 from shardkv.client.core.operation_table import OperationTable
@@ -68,14 +68,14 @@ class Dispatcher:
         router: Router,
         clocks: GroupClocks,
         limits: LimitLearner,
-        reservations: ReservationClient,
+        wait_queue: WaitQueueClient,
         coordinator: Coordinator,
         dialer: Dialer,
         rng: Random,
         after_callers: Callable[[Callable[[], None]], object],
     ) -> None:
         self.operations, self.router, self.clocks = operations, router, clocks
-        self._limits, self._reservations, self._coordinator = limits, reservations, coordinator
+        self._limits, self._wait_queue, self._coordinator = limits, wait_queue, coordinator
         self._dialer, self._rng, self.after_callers = dialer, rng, after_callers
         self._send_request = dialer.start_call
         self._loop = asyncio.get_running_loop()
@@ -175,7 +175,7 @@ class Dispatcher:
         if not isinstance(operation, TransactionOperation):
             return self.router.lookup(operation.key)
         operation.link(self.operations.last_writes)
-        if self._reservations.active and self._reservations.may_overtake(operation.body):
+        if self._wait_queue.active and self._wait_queue.may_overtake(operation.body):
             operation.lane_bits |= GUARDED_LANE
         primary = self.router.lookup(operation.key)
         if self._lies_in_one_group(operation, primary[0]):
@@ -215,8 +215,8 @@ class Dispatcher:
         if type(write) is not TransactionOperation:
             return type(write) is RangeDelete
         body = write.body
-        # A commit in its turn must follow the messages of its reservation, which the core's stream carries.
-        if write.lane_bits or not write.is_small or body.ranges or self._reservations.active:
+        # A commit during its grant must follow the messages of its ticket, which the core's stream carries.
+        if write.lane_bits or not write.is_small or body.ranges or self._wait_queue.active:
             return False
         places = map(self.router.peek, [*write.written, *[key for key, _ in body.expected]])
         if len({place and place[1] for place in places}) > 1:

@@ -10,7 +10,7 @@ that it uses. A lane's number is a traffic class plus any of these bits:
     SLOWED_LANE     a write to a shard whose move slows its writers
     SPANNING_LANE   a single-group transaction over several shards, of which any may be slowed unnoticed
     BLOCKED_LANE    an operation that keeps meeting an obstacle, such as a locked key or a frozen shard
-    GUARDED_LANE    a commit whose guard may be holding back the frames of other lanes (`commit/turns.py`)
+    GUARDED_LANE    a commit whose guard may be holding back the frames of other lanes (`commit/tickets.py`)
 
 The lanes that only may be slow cannot be one. A call in `TTL_LANE` or `SPANNING_LANE` may be healthy, so it
 must not wait behind the slowed writes of another lane. And the progress of slowed loads must not extend the

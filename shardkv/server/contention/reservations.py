@@ -7,15 +7,15 @@ it does not delay the other operations of its frame, and its clerk retries. When
 the leader *reserves* its keys: new prepares that conflict with it are aborted until a retry is served or the
 reservation expires. Neither prepares nor decisions ever wait.
 
-One rejection reserves nothing. Otherwise distant readers could in turn starve a transaction: each attempt would
-lock its keys in one group just long enough to cause the reservation that aborts the next attempt.
+One rejection reserves nothing. Otherwise distant readers could themselves starve a transaction: each attempt
+would lock its keys in one group just long enough to cause the reservation that aborts the next attempt.
 
 Reservations are not replicated, and only affect liveness. The leader aborts a prepare by logging a
 query-or-abort (`ResolveAction.QUERY_OR_ABORT`) in its place. That returns the participant's vote if it has
 voted before, and otherwise aborts it for good. Every release applies this action in the same way, so it needs
 no new feature level. A follower reports its blocked reads to the leader.
 
-Transactions that contend with each other request their reservations, and get them in order (`turns.py`).
+Transactions that contend with each other get grants instead, in the order of their tickets (`wait_queue.py`).
 """
 
 import asyncio
@@ -61,7 +61,7 @@ KEY_OVERHEAD_BYTES = 100
 ABORTED = bytes([ParticipantStatus.ABORTED])
 VOTE_LOCKED = bytes([ParticipantStatus.NO, Status.LOCKED])
 
-WaiterId = tuple[bytes, int, int]  # The session, the kind of the operation, and a hash of its keys.
+OperationId = tuple[bytes, int, int]  # The session, the kind of the operation, and a hash of its keys.
 Position = tuple[int, int]  # The index of a section in a frame, and of an operation in the section.
 
 
@@ -96,13 +96,13 @@ def footprint(frame_kind: int, kind: int, key: bytes, value: bytes) -> Footprint
 
 
 class Guard(Protocol):
-    """What protects a transaction in its turn (`turns.py`)."""
+    """What protects a transaction during its grant (`wait_queue.py`)."""
 
     def stops(self, prepared: Body) -> bool: ...
 
 
 @dataclass(slots=True)
-class Waiter:
+class BlockedOperation:
     """A blocked operation, and its reservation if it has one."""
 
     rejected_at: float
@@ -110,22 +110,23 @@ class Waiter:
     reserved_until: float = 0.0
 
 
-class Waiters:
+class Reservations:
     """The operations that transactions have recently blocked at one replica, and their reservations."""
 
     def __init__(self, report: Callable[[bytes], None]) -> None:
         """`report` sends a payload for `on_report` to the leader, unless this replica is the leader."""
         self._report = report
         self._now = asyncio.get_running_loop().time
-        self._waiters = OrderedDict[WaiterId, Waiter]()  # The least recently rejected one is first.
+        # The least recently rejected one is first.
+        self._blocked = OrderedDict[OperationId, BlockedOperation]()
         self._reserved = LockTable()  # The keys of all reservations.
-        self.guards: Collection[Guard] = ()  # `Turns` sets this and `on_release`.
+        self.guards: Collection[Guard] = ()  # `WaitQueue` sets this and `on_release`.
         self.on_release: Callable[[], None] = lambda: None  # It is called when a reservation has ended.
         self._reserved_bytes = 0
         self._next_expiry = inf  # No reservation expires before this time.
 
     def __len__(self) -> int:
-        return len(self._waiters)
+        return len(self._blocked)
 
     # ---- Blocked operations
 
@@ -133,29 +134,33 @@ class Waiters:
         """Record a frame's blocked operations, and release the reservations of those that were served."""
         self.expire()
         statuses = list(frames.reply_statuses(reply))
-        if not self._waiters and not any(Status.LOCKED in each for each in statuses):
+        if not self._blocked and not any(Status.LOCKED in each for each in statuses):
             return
         # The values are the reads that a follower reports to the leader, each as a packed section, or b"".
-        blocked: dict[WaiterId, bytes] = {}
-        served: dict[WaiterId, bytes] = {}
+        blocked: dict[OperationId, bytes] = {}
+        served: dict[OperationId, bytes] = {}
         for section, results in zip(frames.unpack_sections(frame), statuses, strict=True):
             if section.kinds[0] in TWO_PHASE_KINDS or not results:
                 continue
             for kind, key, value, status in zip(
                 section.kinds, section.keys, section.values, results, strict=True
             ):
-                waiter_id = _waiter_id(section.session, kind, key, value)
+                operation_id = _operation_id(section.session, kind, key, value)
                 if status == Status.LOCKED:
                     # Several operations of one frame may share an ID, and count as one rejection.
-                    if waiter_id not in blocked:
-                        is_retry = waiter_id in self._waiters
-                        self._block(waiter_id, is_retry, header.kind, key, value)
+                    if operation_id not in blocked:
+                        is_retry = operation_id in self._blocked
+                        self._block(operation_id, is_retry, header.kind, key, value)
                         is_reported = is_retry and header.kind == READ
-                        blocked[waiter_id] = _pack_read(section, kind, key, value) if is_reported else b""
-                elif status != Status.NOT_ANSWERED and waiter_id in self._waiters and waiter_id not in blocked:
-                    had_reservation = self._forget(waiter_id)
+                        blocked[operation_id] = _pack_read(section, kind, key, value) if is_reported else b""
+                elif (
+                    status != Status.NOT_ANSWERED
+                    and operation_id in self._blocked
+                    and operation_id not in blocked
+                ):
+                    had_reservation = self._forget(operation_id)
                     if had_reservation and header.kind == READ:
-                        served[waiter_id] = _pack_read(section, kind, key, value)
+                        served[operation_id] = _pack_read(section, kind, key, value)
         for is_blocked, reads in ((False, served), (True, blocked)):
             sections = list(filter(None, reads.values()))
             if sections:
@@ -172,41 +177,43 @@ class Waiters:
         self.expire()
         for section in frames.unpack_sections(frame):
             for kind, key, value in zip(section.kinds, section.keys, section.values, strict=True):
-                waiter_id = _waiter_id(section.session, kind, key, value)
+                operation_id = _operation_id(section.session, kind, key, value)
                 if payload[0]:
-                    self._block(waiter_id, True, READ, key, value)
-                elif waiter_id in self._waiters:
-                    self._forget(waiter_id)
+                    self._block(operation_id, True, READ, key, value)
+                elif operation_id in self._blocked:
+                    self._forget(operation_id)
 
-    def _block(self, waiter_id: WaiterId, is_retry: bool, frame_kind: int, key: bytes, value: bytes) -> None:
+    def _block(
+        self, operation_id: OperationId, is_retry: bool, frame_kind: int, key: bytes, value: bytes
+    ) -> None:
         """Record a rejection. From the second one on, reserve the keys or extend their reservation."""
         now = self._now()
-        waiter = self._waiters.get(waiter_id)
-        if waiter is None:
-            if len(self._waiters) >= MAX_WAITERS:
+        operation = self._blocked.get(operation_id)
+        if operation is None:
+            if len(self._blocked) >= MAX_WAITERS:
                 return
-            waiter = self._waiters[waiter_id] = Waiter(now)
-        retry_interval = now - waiter.rejected_at
-        waiter.rejected_at = now
-        self._waiters.move_to_end(waiter_id)
+            operation = self._blocked[operation_id] = BlockedOperation(now)
+        retry_interval = now - operation.rejected_at
+        operation.rejected_at = now
+        self._blocked.move_to_end(operation_id)
         if not is_retry:
             return
-        if waiter.reserved is None and self._reserved_bytes < MAX_RESERVED_BYTES:
-            _, kind, _ = waiter_id
-            waiter.reserved = footprint(frame_kind, kind, key, value)
-            self._reserved.add(*waiter.reserved)
-            self._reserved_bytes += waiter.reserved.size
+        if operation.reserved is None and self._reserved_bytes < MAX_RESERVED_BYTES:
+            _, kind, _ = operation_id
+            operation.reserved = footprint(frame_kind, kind, key, value)
+            self._reserved.add(*operation.reserved)
+            self._reserved_bytes += operation.reserved.size
         # The reservation outlasts the next retry, however far away the client is, but not by much: the client
         # may have given up.
-        waiter.reserved_until = now + MIN_RESERVATION_SECONDS + 2 * retry_interval
-        self._next_expiry = min(self._next_expiry, waiter.reserved_until)
+        operation.reserved_until = now + MIN_RESERVATION_SECONDS + 2 * retry_interval
+        self._next_expiry = min(self._next_expiry, operation.reserved_until)
 
-    def _forget(self, waiter_id: WaiterId) -> bool:
-        """Returns whether the waiter had a reservation."""
-        return self._release(self._waiters.pop(waiter_id))
+    def _forget(self, operation_id: OperationId) -> bool:
+        """Returns whether the operation had a reservation."""
+        return self._release(self._blocked.pop(operation_id))
 
-    def _release(self, waiter: Waiter) -> bool:
-        reserved, waiter.reserved = waiter.reserved, None
+    def _release(self, operation: BlockedOperation) -> bool:
+        reserved, operation.reserved = operation.reserved, None
         if reserved is not None:
             self._reserved.remove(*reserved)
             self._reserved_bytes -= reserved.size
@@ -219,18 +226,18 @@ class Waiters:
 
     def expire(self) -> None:
         now = self._now()
-        while self._waiters:
-            waiter_id, oldest = next(iter(self._waiters.items()))
+        while self._blocked:
+            operation_id, oldest = next(iter(self._blocked.items()))
             if now - oldest.rejected_at < MAX_RETRY_SECONDS:
                 break
-            self._forget(waiter_id)
+            self._forget(operation_id)
         if now >= self._next_expiry:
             self._next_expiry = inf
-            for waiter in self._waiters.values():
-                if waiter.reserved_until <= now:
-                    self._release(waiter)
+            for operation in self._blocked.values():
+                if operation.reserved_until <= now:
+                    self._release(operation)
                 else:
-                    self._next_expiry = min(self._next_expiry, waiter.reserved_until)
+                    self._next_expiry = min(self._next_expiry, operation.reserved_until)
 
     # ---- Prepares
 
@@ -285,7 +292,7 @@ def as_votes(reply: bytes, aborted: list[Position]) -> bytes:
     return frames.pack_reply(clock_ms, packed)
 
 
-def _waiter_id(session: bytes, kind: int, key: bytes, value: bytes) -> WaiterId:
+def _operation_id(session: bytes, kind: int, key: bytes, value: bytes) -> OperationId:
     """Identifies an operation across its retries. Reads of gRPC callers share a session."""
     return session, kind, hash(value if kind in KINDS_WITH_BODY else key)
 

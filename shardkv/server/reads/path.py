@@ -11,7 +11,7 @@ from math import inf
 from shardkv.raft.errors import Busy, NotLeader
 from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.replica import Replica
-from shardkv.server.contention.reservations import Waiters
+from shardkv.server.contention.reservations import Reservations
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.reads.reader import Reader
 from shardkv.server.recovery.gate import RecoveryGate
@@ -45,7 +45,7 @@ class ReadPath(Service):
         machine: ShardMachine,
         limits: Limits,
         levels: LevelUpgrader,
-        waiters: Waiters,
+        reservations: Reservations,
         snapshots: SnapshotStore,
         reply_with_latency: Callable[[bytes], bytes],
         gate: RecoveryGate,
@@ -53,7 +53,7 @@ class ReadPath(Service):
         """`reply_with_latency` is `WritePath.ok_reply`, which adds the commit latency without load."""
         self._reply_with_latency = reply_with_latency
         self._replica, self._machine, self._limits = replica, machine, limits
-        self._waiters, self._snapshots, self._gate = waiters, snapshots, gate
+        self._reservations, self._snapshots, self._gate = reservations, snapshots, gate
         self._read_slots = FairSlots(MAX_READS)
         self._reader = Reader(
             machine, self._guard_read, replica.wall_ms, self._log_after, levels.is_below_min_level
@@ -170,16 +170,16 @@ class ReadPath(Service):
 
     async def _read_admitted(self, frame: bytes, header: FrameHeader, deadline: float, is_stale: bool) -> bytes:
         reply = await self._reader.read(frame, is_stale, deadline)
-        if not is_stale and (self._machine.participants.by_shard or self._waiters):
-            self._waiters.observe(frame, header, reply)
+        if not is_stale and (self._machine.participants.by_shard or self._reservations):
+            self._reservations.observe(frame, header, reply)
         return reply
 
     def _get(self, frame: bytes, shard: int, key: bytes) -> bytes:  # Hot path: runs per frame.
         """The reply to a frame with a single get, after its read barrier."""
         self._gate.check()
         reply = self._reader.get(shard, key)
-        if self._machine.participants.by_shard or self._waiters:
-            self._waiters.observe(frame, frames.read_header(frame), reply)
+        if self._machine.participants.by_shard or self._reservations:
+            self._reservations.observe(frame, frames.read_header(frame), reply)
         return reply
 
 

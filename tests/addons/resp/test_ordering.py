@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.client.core.commit import turns
+from shardkv.client.core.commit import tickets
 from shardkv_addons.resp import clerk, connection, pipeline
 from shardkv_addons.resp.commands import expiration
 from tests.addons.resp.concurrency import alongside, spread
@@ -200,7 +200,7 @@ async def test_getset_is_not_starved_by_the_writers_of_its_proxy(world):
 
 
 def test_a_transaction_is_not_starved_by_its_proxy_if_the_servers_give_no_reservations(monkeypatch):
-    monkeypatch.setattr(turns, "METHOD", "kv.unknown")  # The servers reject it, like those before 0.6.
+    monkeypatch.setattr(tickets, "METHOD", "kv.unknown")  # The servers reject it, like those before 0.6.
 
     @in_world(groups=[1], shards=1)
     async def scenario(world):

@@ -173,7 +173,7 @@ async def test_the_features_close_in_order_and_before_the_connections(monkeypatc
         monkeypatch.setattr(part, "close", close_and_record)
 
     core = ExtendedCore(["c:1"], OneGroup(), Random(0))
-    names = ["_watches", "reservations", "limits", "keep_alive", "snapshots", "_history_calls"]
+    names = ["_watches", "wait_queue", "limits", "keep_alive", "snapshots", "_history_calls"]
     names += ["_coordinator", "dispatcher", "_router", "_dialer"]
     for name in names:
         record(name, getattr(core, name))

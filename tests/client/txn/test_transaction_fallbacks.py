@@ -89,7 +89,7 @@ async def test_execute_across_groups_checks_the_expected_values(world):
 
 
 @against_one_group
-async def test_a_conflict_that_names_no_key_also_queues_for_a_turn(group, clerk):
+async def test_a_conflict_that_names_no_key_also_queues_for_a_grant(group, clerk):
     conflicts = [TransactionConflict("something has changed")]
 
     async def increment(tx):

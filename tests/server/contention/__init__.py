@@ -1,1 +1,1 @@
-"""The tests of turns and reservations at a leader."""
+"""The tests of grants and reservations at a leader."""

@@ -4,7 +4,7 @@ import asyncio
 
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.transactions import Body, pack
-from shardkv.wire.kv.turns import Action, Request
+from shardkv.wire.kv.wait_queue import Action, Request
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 

@@ -13,7 +13,7 @@ import pytest
 from shardkv.client import DeadlineExceeded, OutcomeUnknown
 from shardkv.client._async.transactions import UNLIMITED_ATTEMPTS
 from shardkv.client.queues.store import JobScan
-from shardkv.wire.kv import read_fences, turns
+from shardkv.wire.kv import read_fences, wait_queue
 from tests.gateway.grpc_world import HERE, THERE
 from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
@@ -105,7 +105,7 @@ async def test_a_crowd_completes_half_of_the_peak_with_few_messages(world, *, ca
         await asyncio.sleep(3)  # All first attempts run at once.
         assert await load.lowest_rate(10) >= peak / 2
         assert load.calls["kv.write"] <= (2.1 if call is hold_lock else 1.1) * load.completed
-        assert load.calls[turns.METHOD] + load.calls["kv.queue"] <= 5 * load.completed
+        assert load.calls[wait_queue.METHOD] + load.calls["kv.queue"] <= 5 * load.completed
 
 
 @pytest.mark.costly
@@ -146,7 +146,7 @@ async def test_a_crowd_of_clerks_with_one_caller_each_completes_half_of_the_peak
 
 
 async def pause_clerk(world, load):
-    world.host_of(load.clerks[0]).block(2.0)  # Its turn runs out.
+    world.host_of(load.clerks[0]).block(2.0)  # Its grant runs out.
     await asyncio.sleep(2.0)
 
 
@@ -200,7 +200,7 @@ async def test_a_crowd_queues_again_after_an_outage_has_made_all_of_it_try_at_on
         await world.crash(leader)
         await asyncio.sleep(0.6 * TIMEOUT)
         await world.start(leader)
-        # The attempts without a turn have one timeout for their read, and another for their commit.
+        # The attempts without a grant have one timeout for their read, and another for their commit.
         await asyncio.sleep(2 * TIMEOUT)
         # They then queue together, so their timers fire together too. This is the period of those timers.
         assert await load.rate(TIMEOUT / 2) >= peak / 2
@@ -241,11 +241,11 @@ async def test_readers_of_a_key_never_queue_and_need_no_read_fence_once_it_no_lo
         await asyncio.sleep(3)
         assert load.calls.pop(read_fences.METHOD)
         assert await load.lowest_rate(1)
-        assert not load.calls[turns.METHOD] and not load.calls[read_fences.METHOD]
+        assert not load.calls[wait_queue.METHOD] and not load.calls[read_fences.METHOD]
 
 
 @in_world(controllers=1, replicas=1, shards=2, network_faults=NetworkFaults(delay=(0.015, 0.025)))
-async def test_a_crowd_across_groups_queues_although_its_stale_commits_outlast_a_turn(world):
+async def test_a_crowd_across_groups_queues_although_its_stale_commits_outlast_a_grant(world):
     clerk, callers, attempts = world.clerk(timeout=10), 60, Counter()
     await clerk.get(HERE)
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.raft.errors import Busy, NotLeader
-from shardkv.server.contention.reservations import Waiters
+from shardkv.server.contention.reservations import Reservations
 from shardkv.server.migration.catch_up import CatchUpMeter
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.server.recovery.gate import RecoveryGate
@@ -122,7 +122,7 @@ class Server(OneReplica):
             SimpleNamespace(blocks_commits=False),
             SimpleNamespace(queues={}, on_proposal=lambda frame: False),
         )
-        waiters = Waiters(lambda payload: None)
+        reservations = Reservations(lambda payload: None)
         catch_ups = CatchUpMeter(self, self.machine, DEFAULT_OPTIONS)
         self.path = WritePath(
             self,
@@ -130,7 +130,7 @@ class Server(OneReplica):
             Limits(),
             SimpleNamespace(min_level=MIN_LEVEL),
             full_quorum,
-            waiters,
+            reservations,
             queues,
             WriteBacklog(),
             catch_ups,

@@ -1,4 +1,4 @@
-"""A real coordinator and real reservations in virtual time, whose requests get replies from a script.
+"""A real coordinator and real tickets in virtual time, whose requests get replies from a script.
 
 A script is a list of replies. Each request gets the next one, and the last one repeats.
 """
@@ -11,7 +11,7 @@ from typing import NamedTuple
 from unittest.mock import create_autospec
 
 from shardkv.client.core.commit.coordinator import Coordinator
-from shardkv.client.core.commit.turns import Reservation, ReservationClient, footprint_of
+from shardkv.client.core.commit.tickets import QueueTicket, WaitQueueClient, footprint_of
 from shardkv.client.core.operations import ABANDON_SECONDS, GroupClocks, TransactionOperation
 from shardkv.client.core.transport.router import Router
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown
@@ -19,7 +19,7 @@ from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import GET, PUT, Status
 from shardkv.wire.kv.transactions import PREPARES, Body, ParticipantStatus, ResolveAction
-from shardkv.wire.kv.turns import Action, Outcome, Request, pack_reply, unpack_request
+from shardkv.wire.kv.wait_queue import Action, Outcome, Request, pack_reply, unpack_request
 from shardkv.wire.rpc.interface import Dialer
 from tests.client.one_group import NOW_MS
 from tests.doubles import controller_double
@@ -29,9 +29,9 @@ RTT = 1 / 1024  # A power of two, so that sums of times are exact.
 LOST = "lost"  # The request is sent, and gets no reply.
 UNSENT = "unsent"  # The request waits for a connection until it times out.
 
-# The replies to a reservation.
+# The replies to `kv.reserve`.
 FREE = ok_reply(pack_reply(Outcome.FREE, 1))
-TURN = ok_reply(pack_reply(Outcome.TURN, 1))
+GRANTED = ok_reply(pack_reply(Outcome.GRANTED, 1))
 WAITING = ok_reply(pack_reply(Outcome.WAITING, 1))
 DROPPED = ok_reply(pack_reply(Outcome.DROPPED, 1))
 
@@ -80,7 +80,7 @@ class Poll(NamedTuple):
 
 
 class Queues:
-    """The groups' queues of reservations, and one clerk's `client` for them. The shards alternate between the
+    """The groups' wait queues, and one clerk's `client` for them. The shards alternate between the
     groups.
     """
 
@@ -98,7 +98,7 @@ class Queues:
         self.replies = defaultdict(lambda: [FREE])  # The script of each group.
         self.polls = []
         self.unfinished_writes = {}
-        self.client = ReservationClient(
+        self.client = WaitQueueClient(
             self._receive, self.router, Random(1), lambda timeout: asyncio.sleep(0), self.unfinished_writes
         )
 
@@ -114,10 +114,10 @@ class Queues:
         """The names of the actions that a group has received, separated by spaces."""
         return " ".join(poll.request.action.name for poll in self.polls if poll.gid == gid)
 
-    async def reserve(self, body, guard=False, timeout=10):
-        reservation = Reservation(self.client)
-        await reservation.wait(footprint_of(body), timeout, guard)
-        return reservation
+    async def join(self, body, guard=False, timeout=10):
+        ticket = QueueTicket(self.client)
+        await ticket.wait(footprint_of(body), timeout, guard)
+        return ticket
 
 
 class Caller:
@@ -156,7 +156,7 @@ class ScriptedClerk:
 
     def __init__(self, **layout):
         self.queues = Queues(**layout)
-        self.reservations = self.queues.client
+        self.wait_queue = self.queues.client
         self.router = self.queues.router
         self.clocks = GroupClocks(now)
         self.votes = defaultdict(lambda: [YES])  # The script for prepares and queries, by a part's first key.

@@ -44,13 +44,13 @@ YES, LOCKED = bytes([ParticipantStatus.YES]), bytes([ParticipantStatus.NO, Statu
 BOTH = Body(writes=((PUT, b"a", b""), (PUT, b"z", b"")))
 
 
-class NoReservations:
-    """No key is hot, and no transaction may wait for a turn, so each backs off."""
+class NoWaitQueue:
+    """No key is hot, and no transaction may wait for a grant, so each backs off."""
 
     def should_wait_first(self, body: Body) -> bool:
         return False
 
-    def is_reserved(self, body: Body) -> bool:
+    def is_granted(self, body: Body) -> bool:
         return True
 
 
@@ -59,7 +59,7 @@ class Shards:
 
     def __init__(self, *votes: bytes) -> None:
         self.clocks = GroupClocks(lambda: 0.0)
-        self.reservations = NoReservations()
+        self.wait_queue = NoWaitQueue()
         self.votes, self.done, self.is_ended = list(votes), False, False
         self.split_at = b""  # The shard has been split here, although the map does not show that.
         self.notified: list[bytes] = []  # The decision arrived for these keys.

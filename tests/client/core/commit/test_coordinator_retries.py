@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from shardkv.client.core.commit.coordinator import KEYS_LOCKED_REASON, NO_REPLY_REASON, OPTIONS
-from shardkv.client.core.commit.turns import footprint_of
+from shardkv.client.core.commit.tickets import footprint_of
 from shardkv.client.core.operations import IdempotentTransaction, OutcomeQuery, TransactionOperation, WaitCause
 from shardkv.client.errors import (
     Claim,
@@ -30,12 +30,12 @@ from tests.client.core.commit.scripted_transactions import (
     DROPPED,
     EXPIRED,
     FREE,
+    GRANTED,
     LOCKED,
     LOST,
     OVER,
     RTT,
     SPREAD,
-    TURN,
     UNSENT,
     WAITING,
     YES,
@@ -58,7 +58,7 @@ async def run_idempotent(clerk, issued_ms=5):
     return await clerk.run(BOTH, SESSION, 1, issued_ms, kind=IdempotentTransaction)
 
 
-# ---- Backoffs and turns
+# ---- Backoffs and grants
 
 
 @pytest.mark.parametrize(("run", "vote"), [(run_plain, ABORTED), (run_idempotent, SPREAD)])
@@ -84,10 +84,10 @@ async def test_a_transaction_fails_at_once_if_its_backoff_would_reach_the_deadli
 
 @pytest.mark.parametrize("run", [run_plain, run_idempotent])
 @pytest.mark.parametrize(
-    ("replies", "backs_off"), [([TURN], False), ([FREE], True), ([WAITING, DROPPED], True)]
+    ("replies", "backs_off"), [([GRANTED], False), ([FREE], True), ([WAITING, DROPPED], True)]
 )
 @in_virtual_time
-async def test_only_a_turn_that_came_after_a_wait_replaces_the_backoff(run, replies, backs_off):
+async def test_only_a_grant_that_came_after_a_wait_replaces_the_backoff(run, replies, backs_off):
     clerk = ScriptedClerk()
     clerk.votes[b"a"] = [LOCKED, YES]
     clerk.queues.replies[1] = list(replies)
@@ -95,7 +95,7 @@ async def test_only_a_turn_that_came_after_a_wait_replaces_the_backoff(run, repl
     _, retry = clerk.sent("PREPARE", b"a")
     round_trips = 1 + len(replies)
     assert (retry.time > round_trips * RTT) == backs_off
-    assert clerk.reservations.is_hot(BOTH)
+    assert clerk.wait_queue.is_hot(BOTH)
 
 
 READS_A_KEY = body_of([b"a", b"z"], reads=[b"b"])
@@ -115,21 +115,21 @@ READS_A_RANGE = body_of([b"a", b"z"], ranges=[(b"b", b"c")])
     ],
 )
 @in_virtual_time
-async def test_conflicts_escalate_from_a_backoff_to_a_turn_and_then_to_a_guard(body, is_hot, losses, actions):
+async def test_conflicts_escalate_from_a_backoff_to_a_grant_and_then_to_a_guard(body, is_hot, losses, actions):
     clerk = ScriptedClerk()
     if is_hot:
-        clerk.reservations.remember(footprint_of(BOTH))
+        clerk.wait_queue.remember(footprint_of(BOTH))
     clerk.votes[b"z"] = [*[LOCKED] * losses, YES]
     assert (await clerk.run(body)).outcome == DONE
     assert clerk.queues.actions() == actions
 
 
 @in_virtual_time
-async def test_a_commit_in_its_callers_turn_prepares_at_once_and_never_queues():
+async def test_a_commit_during_its_callers_grant_prepares_at_once_and_never_queues():
     clerk = ScriptedClerk()
-    clerk.reservations.remember(footprint_of(BOTH))
-    reservation = await clerk.queues.reserve(BOTH)
-    await reservation.begin_commit(BOTH)
+    clerk.wait_queue.remember(footprint_of(BOTH))
+    ticket = await clerk.queues.join(BOTH)
+    await ticket.begin_commit(BOTH)
     clerk.votes[b"z"] = [LOCKED, YES]
     caller = clerk.begin(BOTH)
     assert clerk.received(b"a") == "PREPARE"
@@ -143,7 +143,7 @@ async def test_a_transaction_does_not_queue_while_it_holds_locks():
     clerk = ScriptedClerk()
     clerk.votes[b"z"] = [CHANGED + b"z"]
     clerk.begin(BOTH)
-    clerk.reservations.remember(footprint_of(BOTH))
+    clerk.wait_queue.remember(footprint_of(BOTH))
     await clerk.run_for(1)
     assert not clerk.queues.polls
 
@@ -157,22 +157,22 @@ async def test_a_commit_that_was_taken_out_of_the_queue_joins_again_after_a_conf
     clerk.coordinator.begin(transaction)
     await clerk.run_for(0.1)
     assert (transaction.cause, transaction.reason) == (WaitCause.LOCKED_KEY, KEYS_LOCKED_REASON)
-    (reservation,) = clerk.reservations.active
-    reservation.leave()
+    (ticket,) = clerk.wait_queue.active
+    ticket.leave()
     await clerk.run_for(1)
     assert clerk.queues.actions() == "JOIN LEAVE JOIN LEAVE"
 
 
 @in_virtual_time
-async def test_a_timeout_after_the_turn_has_come_does_not_blame_other_transactions():
+async def test_a_timeout_after_the_grant_has_come_does_not_blame_other_transactions():
     clerk = ScriptedClerk()
-    clerk.reservations.remember(footprint_of(BOTH))
+    clerk.wait_queue.remember(footprint_of(BOTH))
     clerk.votes[b"z"] = [OVER, LOST]
     assert NO_REPLY_REASON in str((await clerk.run(BOTH)).outcome)
 
 
 @in_virtual_time
-async def test_a_timeout_before_the_turn_blames_other_transactions():
+async def test_a_timeout_before_the_grant_blames_other_transactions():
     clerk = ScriptedClerk()
     clerk.queues.replies[1] = [FREE, FREE, LOST]  # The request that opens the guard gets no reply.
     clerk.votes[b"a"] = [LOCKED]
@@ -306,7 +306,7 @@ async def test_the_failure_of_the_first_part_is_the_reason_for_the_unknown_outco
     assert clerk.received(b"a") == "PREPARE"
 
 
-# ---- Claims
+# ---- Handles for unknown outcomes
 
 CLAIM = Claim(SESSION, 7, b"a", NOW_MS, ((b"a", b"b"), (b"z", b"")))
 

@@ -100,7 +100,7 @@ def holds_nothing(clerk):
     arguments = [each for held in gc.get_referents(*timers) if type(held) is tuple for each in held]
     is_pinned = any(isinstance(each, weakref.ref) and each() for each in arguments)
     has_jobs = any(holder._claims for holder in list(core.renewals._holders) if holder is not core.keep_alive)
-    return not (core.keep_alive._leases or core.reservations.active or is_pinned or has_jobs)
+    return not (core.keep_alive._leases or core.wait_queue.active or is_pinned or has_jobs)
 
 
 def interrupt_everywhere(clerk, other, name, make_error, places):
@@ -108,7 +108,7 @@ def interrupt_everywhere(clerk, other, name, make_error, places):
     interrupter, runs, waits = Interrupter(places), 0, 0
     clerk.atomic().put(calls.LOW, "0").put(calls.HIGH, "0").commit()
     while True:
-        clerk._core.reservations.hot.clear()
+        clerk._core.wait_queue.hot.clear()
         uses = calls.Calls(clerk, other, interrupter.suspended)
         error = interrupter.run(getattr(uses, name), make_error)
         # A program may keep the exception and its own variables, and these keep much else alive.

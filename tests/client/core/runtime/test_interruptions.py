@@ -59,7 +59,7 @@ def _quiet(monkeypatch):
 def group(monkeypatch):
     group = OneGroup()
     # This group gives no turns, so callers share a local lock. A traceback can keep an abandoned one alive.
-    monkeypatch.setattr(transactions, "MAX_TURN_WAIT_SECONDS", 0.001)
+    monkeypatch.setattr(transactions, "MAX_LOCAL_WAIT_SECONDS", 0.001)
     monkeypatch.setattr(driver, "TcpDialer", lambda **_: group)
     return group
 
@@ -257,7 +257,7 @@ async def test_each_call_survives_a_cancellation_at_every_wait(world, *, cancel)
     for name in NAMES:
         await clerk.atomic().put(LOW, "0").put(HIGH, "0").commit()
         for number in count():
-            clerk._core.reservations.hot.clear()
+            clerk._core.wait_queue.hot.clear()
             uses = Calls(clerk, other)
             has_happened = await is_cancelled(getattr(uses, name)(), number, cancel)
             assert await clerk.transact(take_counters, name) in AT_MOST_ONCE, (name, number)

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.client import BatchError, Busy, DeadlineExceeded, ShardClerk
 from shardkv.client._sync import driver
-from shardkv.client.core.commit.turns import Reservation
+from shardkv.client.core.commit.tickets import QueueTicket
 from shardkv.client.core.operations import (
     BULK_LANE,
     DETACHED,
@@ -320,8 +320,8 @@ async def test_calls_that_wait_do_not_use_up_the_limit_of_the_clerk(world, clerk
 
 
 @run_with(simulate)
-async def test_a_transaction_does_not_wait_long_for_the_reservations_of_other_keys(world, clerk):
-    clerk._core.reservations.slots = asyncio.Semaphore(0)
+async def test_a_transaction_does_not_wait_long_for_the_tickets_of_other_keys(world, clerk):
+    clerk._core.wait_queue.slots = asyncio.Semaphore(0)
     began = now()
     assert set(await asyncio.gather(clerk.pop("0/small"), clerk.pop("0/small"))) == {b"v", None}
     assert now() - began < PROMISED_SECONDS
@@ -353,9 +353,9 @@ async def test_a_busy_watch_does_not_starve_a_quiet_one(world, clerk):
 
 
 @against_one_group
-async def test_the_reservation_of_another_transaction_lets_no_commit_overtake(group, clerk):
-    reservations = clerk._core.reservations
-    reservations.active[Reservation(reservations)] = None
+async def test_the_ticket_of_another_transaction_lets_no_commit_overtake(group, clerk):
+    wait_queue = clerk._core.wait_queue
+    wait_queue.active[QueueTicket(wait_queue)] = None
     group.fate = fates(LOST)
     await asyncio.gather(clerk.put("k", "earlier"), clerk.atomic().put("k", "later").commit())
     assert group.value(b"k") == b"later"

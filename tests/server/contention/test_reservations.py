@@ -127,9 +127,9 @@ async def test_transactions_stay_exactly_once_when_messages_are_lost_and_repeate
     looping, other = await warm_clerk(world, 60), await warm_clerk(world, 60)
     world.network.faults.loss, world.network.faults.repeat = 0.02, 0.3
     async with TransactionLoop(looping) as loop:
-        for turn in range(30):
+        for grant in range(30):
             await other.incr(HIGH, 0)
-            if turn == 15:
+            if grant == 15:
                 await world.restart(await world.leader(1))
     await loop.check_counters(other)
 
@@ -148,7 +148,7 @@ def reply_of(status: Status) -> bytes:
     return frames.pack_reply(0, [frames.pack_results(bytes([status]), None)])
 
 
-def is_aborted(replica: reservations.Waiters, body: Body, acked: int = 9) -> bool:
+def is_aborted(replica: reservations.Reservations, body: Body, acked: int = 9) -> bool:
     value = pack_prepare(Prepare(1, ParticipantList(9, ((b"k", b"l"),)), pack(body)))
     logged, aborted = replica.abort_conflicts(*frame_of(WRITE, PREPARE, b"k", value, b"t", acked))
     (section,) = frames.unpack_sections(logged)
@@ -161,7 +161,7 @@ WRITES_K, READS_K = Body(writes=((PUT, b"k", b""),)), Body(expected=((b"k", None
 
 @in_virtual_time
 async def test_the_second_rejection_reserves_a_key_until_that_client_is_served() -> None:
-    replica, get = reservations.Waiters(lambda report: None), frame_of(READ, GET, b"k")
+    replica, get = reservations.Reservations(lambda report: None), frame_of(READ, GET, b"k")
     replica.observe(*get, reply_of(Status.LOCKED))
     assert not is_aborted(replica, WRITES_K)
     replica.observe(*get, reply_of(Status.LOCKED))
@@ -177,7 +177,7 @@ async def test_the_second_rejection_reserves_a_key_until_that_client_is_served()
 
 @in_virtual_time
 async def test_the_reservation_of_a_client_that_gave_up_expires() -> None:
-    replica, put = reservations.Waiters(lambda report: None), frame_of(WRITE, PUT, b"k")
+    replica, put = reservations.Reservations(lambda report: None), frame_of(WRITE, PUT, b"k")
     for _ in range(2):
         replica.observe(*put, reply_of(Status.LOCKED))
     assert is_aborted(replica, READS_K)
@@ -191,7 +191,7 @@ async def test_the_reservation_of_a_client_that_gave_up_expires() -> None:
 @in_virtual_time
 async def test_waiters_are_bounded_and_malformed_reports_are_rejected() -> None:
     reports = list[bytes]()
-    follower, leader = reservations.Waiters(reports.append), reservations.Waiters(lambda report: None)
+    follower, leader = reservations.Reservations(reports.append), reservations.Reservations(lambda report: None)
     for number in [0, *range(reservations.MAX_WAITERS + 10)]:
         follower.observe(*frame_of(READ, GET, b"%d" % number), reply_of(Status.LOCKED))
     assert len(follower) == reservations.MAX_WAITERS
@@ -206,8 +206,8 @@ async def test_waiters_are_bounded_and_malformed_reports_are_rejected() -> None:
 async def test_a_served_read_frees_its_reservation_at_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reservations, "MAX_RESERVED_BYTES", 1)  # Only one reservation fits.
 
-    leader, get = reservations.Waiters(lambda report: None), frame_of(READ, GET, b"k")
-    follower = reservations.Waiters(lambda report: leader.on_report(report, Limits()))
+    leader, get = reservations.Reservations(lambda report: None), frame_of(READ, GET, b"k")
+    follower = reservations.Reservations(lambda report: leader.on_report(report, Limits()))
     for _ in range(3):
         follower.observe(*get, reply_of(Status.LOCKED))
         follower.observe(*get, reply_of(Status.LOCKED))

@@ -1,4 +1,4 @@
-"""Transactions on hot keys take turns: fairly, with little waste, and without waiting long for a lost one."""
+"""Transactions on hot keys queue: fairly, with little waste, and without waiting long for a lost one."""
 
 import asyncio
 from random import Random
@@ -7,11 +7,11 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import DeadlineExceeded, TransactionConflict
-from shardkv.server.contention import turn_line
+from shardkv.server.contention import waiter_list
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv import turns
+from shardkv.wire.kv import wait_queue
 from shardkv.wire.kv.frames import MalformedFrame
-from shardkv.wire.kv.turns import TURN_SECONDS, Action, Outcome
+from shardkv.wire.kv.wait_queue import GRANT_SECONDS, Action, Outcome
 from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import Context, identity, leader, service_at
 from tests.helpers.cases import cases
@@ -26,7 +26,7 @@ from tests.sim.world import in_world
 
 @pytest.mark.costly
 @pytest.mark.parametrize("seed", cases(range(9), fast=1))
-def test_turns_are_fair_and_serializable_with_each_fault(seed):
+def test_grants_are_fair_and_serializable_with_each_fault(seed):
     assert contention.run_seed(seed)["commits"] >= 18
 
 
@@ -59,7 +59,7 @@ async def test_a_crowd_commits_almost_as_fast_as_one_worker(keys, kind, clerks):
 
 @pytest.mark.costly
 @in_small_world
-async def test_transactions_that_read_nothing_take_turns_across_groups(world):
+async def test_transactions_that_read_nothing_queue_across_groups(world):
     clerks = [world.clerk() for _ in range(WORKERS)]
     low, high = TWO_GROUPS[::3]
     _, overtakes = await crowd(lambda worker: clerks[worker].atomic().add(low, -1).add(high, 1).commit())
@@ -82,7 +82,7 @@ async def test_an_expectation_that_keeps_holding_does_not_starve_a_transaction(w
 @pytest.mark.costly
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("reverse", [False, True])
-def test_workers_take_the_first_job_in_turns(reverse, seed):
+def test_workers_take_the_first_job_one_at_a_time(reverse, seed):
     """With some seeds, one worker never loses, and so does not queue until a guard has stopped it."""
 
     @in_world(controllers=1, replicas=1, shards=2, seed=seed)
@@ -127,7 +127,7 @@ async def test_many_callers_of_one_clerk_all_commit_and_delay_no_other_key(world
 
 @pytest.mark.costly
 @in_small_world
-async def test_a_callers_own_retry_loop_waits_for_its_turn(world):
+async def test_a_callers_own_retry_loop_waits_for_its_grant(world):
     clerks, runs = [world.clerk() for _ in range(WORKERS)], 0
 
     async def call(worker):
@@ -146,7 +146,7 @@ async def test_a_callers_own_retry_loop_waits_for_its_turn(world):
 
 @pytest.mark.costly
 @in_small_world
-async def test_redis_transactions_take_turns_across_proxies(world):
+async def test_redis_transactions_queue_across_proxies(world):
     proxies = [SimulatedProxy(world) for _ in range(3)]
     clients = [proxies[worker % 3].connect() for worker in range(WORKERS)]
     commands = [("MULTI",), ("GET", "a"), ("INCR", "a"), ("GET", "b"), ("DECR", "b"), ("EXEC",)]
@@ -170,7 +170,7 @@ async def test_redis_transactions_take_turns_across_proxies(world):
     cases([(ONE_GROUP[::3], True), (TWO_GROUPS[::3], True), (TWO_GROUPS[::3], False)], fast=1),
 )
 @in_small_world
-async def test_grpc_transactions_take_turns_across_gateways(world, *, keys, has_reads, has_identity):
+async def test_grpc_transactions_queue_across_gateways(world, *, keys, has_reads, has_identity):
     gid = (await world.config()).lookup(keys[0]).gid
     services = [service_at(world, leader(world, gid), f"gateway-{number}:1") for number in range(3)]
     writes, seqs = [pb.TxnRequest.Write(key=key, add=1) for key in keys], [0] * WORKERS
@@ -214,7 +214,7 @@ async def test_a_transaction_without_a_conflict_reserves_nothing(world):
         calls.clear()
         await clerk.transact(transfer, list(disturbances))
         await asyncio.sleep(0.1)
-        return turns.METHOD in calls
+        return wait_queue.METHOD in calls
 
     assert not await reserves()
     assert await reserves(TWO_GROUPS[0])
@@ -260,7 +260,7 @@ def test_a_waiter_that_freezes_with_locks_delays_the_others_only_briefly(pause):
             host = self.world.host_of(clerk)
 
             async def before_commit(tx):
-                if tx._has_read_in_turn:
+                if tx._has_read_with_grant:
                     is_committing.set()
 
             async def call():
@@ -279,19 +279,19 @@ def test_a_waiter_that_freezes_with_locks_delays_the_others_only_briefly(pause):
     @in_small_world
     async def scenario(world):
         run = await FreezeAfterPrepare(world, Random(1), TWO_GROUPS[::3], ["get"]).run(3, 9, "freezes")
-        assert TURN_SECONDS < run.longest_gap < contention.LOST_WAITER_SECONDS
+        assert GRANT_SECONDS < run.longest_gap < contention.LOST_WAITER_SECONDS
 
     scenario()
 
 
 @pytest.mark.costly
-@group_handler(turns.METHOD, None)
+@group_handler(wait_queue.METHOD, None)
 @in_small_world
 async def test_servers_without_reservations_are_not_asked_again(world):
     calls, note = [], world.network.on_arrival
     world.network.on_arrival = lambda method, *rest: calls.append(method) or note(method, *rest)
     await Contention(world, Random(1), TWO_GROUPS).run(4, 40, clerk_count=2)
-    assert 0 < calls.count(turns.METHOD) <= 8
+    assert 0 < calls.count(wait_queue.METHOD) <= 8
 
 
 # ---- The protocol
@@ -299,7 +299,7 @@ async def test_servers_without_reservations_are_not_asked_again(world):
 
 @in_small_world
 async def test_only_conflicting_waiters_with_lower_tickets_go_first(world):
-    serve = leader(world, 1).turns.serve
+    serve = leader(world, 1).grants.serve
     assert await serve(request(b"first", ticket=10)) == (Outcome.FREE, 10)
     assert await serve(request(b"unrelated", writes=[b"x"], reads=[b"shared"])) == (Outcome.FREE, 11)
     assert await serve(request(b"sharing", writes=[b"y"], reads=[b"shared"])) == (Outcome.FREE, 12)
@@ -308,32 +308,32 @@ async def test_only_conflicting_waiters_with_lower_tickets_go_first(world):
     assert await serve(request(b"first", ticket=10)) == (Outcome.WAITING, 10)
     await serve(request(b"older", Action.LEAVE))
     assert await serve(request(b"first", ticket=10)) == (Outcome.FREE, 10)
-    await asyncio.sleep(TURN_SECONDS + 0.01)
-    assert not len(leader(world, 1).turns)
+    await asyncio.sleep(GRANT_SECONDS + 0.01)
+    assert not len(leader(world, 1).grants)
 
 
 @in_small_world
-async def test_a_guard_holds_back_only_conflicting_writes_and_only_for_a_turn(world):
+async def test_a_guard_holds_back_only_conflicting_writes_and_only_for_a_grant(world):
     clerk = world.clerk()
     await clerk.put(b"0", b"")
-    serve = leader(world, (await world.config()).lookup(b"0").gid).turns.serve
+    serve = leader(world, (await world.config()).lookup(b"0").gid).grants.serve
     await serve(request(b"dead", Action.GUARD, writes=[b"0"]))
     began, held = world_time(), asyncio.create_task(clerk.put(b"0", b"1"))
     await world.clerk().put(b"1", b"")
     assert await clerk.get(b"0") == b"" and not held.done()
     await held
-    assert world_time() - began < TURN_SECONDS + 0.05
+    assert world_time() - began < GRANT_SECONDS + 0.05
     began = world_time()
     await clerk.put(b"0", b"2")
-    assert world_time() - began < 0.05, "the guard has ended with its holder's turn"
+    assert world_time() - began < 0.05, "the guard has ended with its holder's grant"
 
 
-def test_waiters_that_have_left_take_no_room_in_the_line(monkeypatch):
-    monkeypatch.setattr(turn_line, "MAX_RESERVED_BYTES", 1500)
+def test_waiters_that_have_left_take_no_room_in_the_queue(monkeypatch):
+    monkeypatch.setattr(waiter_list, "MAX_RESERVED_BYTES", 1500)
 
     @in_small_world
     async def scenario(world):
-        serve, keys = leader(world, 1).turns.serve, [b"k" * 1000]
+        serve, keys = leader(world, 1).grants.serve, [b"k" * 1000]
         for _ in range(3):
             assert (await serve(request(b"first", writes=keys)))[0] is Outcome.FREE
             assert (await serve(request(b"second", writes=keys)))[0] is Outcome.DROPPED
@@ -343,24 +343,24 @@ def test_waiters_that_have_left_take_no_room_in_the_line(monkeypatch):
 
 
 @pytest.mark.costly
-def test_the_line_is_bounded_and_malformed_requests_are_rejected(monkeypatch):
-    monkeypatch.setattr(turn_line, "MAX_WAITERS", 8)
+def test_the_queue_is_bounded_and_malformed_requests_are_rejected(monkeypatch):
+    monkeypatch.setattr(waiter_list, "MAX_WAITERS", 8)
 
     @in_small_world
     async def scenario(world):
         server, rng = leader(world, 1), Random(1)
-        outcomes = [(await server.turns.serve(request(b"%d" % number)))[0] for number in range(20)]
-        assert outcomes[-1] is Outcome.DROPPED and len(server.turns) <= 8
-        await asyncio.sleep(TURN_SECONDS + 0.01)
-        valid = turns.pack_request(request(b"valid", ticket=(1 << 64) - 1))
+        outcomes = [(await server.wait_queue.serve(request(b"%d" % number)))[0] for number in range(20)]
+        assert outcomes[-1] is Outcome.DROPPED and len(server.wait_queue) <= 8
+        await asyncio.sleep(GRANT_SECONDS + 0.01)
+        valid = wait_queue.pack_request(request(b"valid", ticket=(1 << 64) - 1))
         for _ in range(300):
             payload = bytearray(valid[: rng.choice([len(valid), rng.randint(1, len(valid))])])
             payload[rng.randrange(len(payload))] = rng.choice([0, 1, 3, 255])
-            assert parse_reply(await server.handle(turns.METHOD, bytes(payload)))[0] in (
+            assert parse_reply(await server.handle(wait_queue.METHOD, bytes(payload)))[0] in (
                 Code.OK,
                 Code.BAD_REQUEST,
             )
         with pytest.raises(MalformedFrame):
-            turns.unpack_reply(b"\x09" * 9)
+            wait_queue.unpack_reply(b"\x09" * 9)
 
     scenario()

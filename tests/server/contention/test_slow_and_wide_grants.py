@@ -1,4 +1,4 @@
-"""The turns of slow clients do not add up, and a transaction of any allowed size gets its turn."""
+"""The grants of slow clients do not add up, and a transaction of any allowed size gets its grant."""
 
 import asyncio
 from random import Random
@@ -8,12 +8,12 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.core.commit import covers
 from shardkv.client.internal import MAX_OPERATIONS
-from shardkv.server.contention.turn_contender import Needs
-from shardkv.server.contention.turn_fairness import PROBATION_SECONDS, TICKET_GAP
-from shardkv.wire.kv import turns as reservations
+from shardkv.server.contention.fairness import PROBATION_SECONDS, TICKET_GAP
+from shardkv.server.contention.waiter import Needs
+from shardkv.wire.kv import wait_queue as wire
 from shardkv.wire.kv.frames import PUT, MalformedFrame
 from shardkv.wire.kv.transactions import MAX_KEYS, Body, unpack
-from shardkv.wire.kv.turns import TURN_SECONDS, Action, Outcome, Request
+from shardkv.wire.kv.wait_queue import GRANT_SECONDS, Action, Outcome, Request
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.addons.resp.simulated import SimulatedProxy
 from tests.gateway.grpc_world import Context, leader, service_at
@@ -66,16 +66,16 @@ async def test_a_client_with_many_slow_callers_delays_others_by_less_than_a_seco
 
 @pytest.mark.costly
 @in_small_world
-async def test_turns_that_run_out_do_not_add_up_for_a_fast_caller_of_the_same_clerk(world):
+async def test_grants_that_run_out_do_not_add_up_for_a_fast_caller_of_the_same_clerk(world):
     clerk = world.clerk()
     assert await longest_fast_call(world, ONE_GROUP[:2], [clerk], [clerk], 0.6) < 1.0
 
 
 @pytest.mark.costly
 @in_small_world
-async def test_any_number_of_clients_whose_turns_run_out_cost_two_turns(world):
+async def test_any_number_of_clients_whose_grants_run_out_cost_two_grants(world):
     fast, *slow = (world.clerk() for _ in range(9))
-    assert await longest_fast_call(world, ONE_GROUP[:2], slow, [fast], 0.6) < 2.5 * TURN_SECONDS
+    assert await longest_fast_call(world, ONE_GROUP[:2], slow, [fast], 0.6) < 2.5 * GRANT_SECONDS
 
 
 @pytest.mark.costly
@@ -105,7 +105,7 @@ async def test_waiters_go_along_when_another_group_moves_the_one_that_holds_them
 
 async def serve_as(world, client, *arguments, **fields):
     CONNECTION.set(client)
-    return await leader(world, 1).turns.serve(request(*arguments, **fields))
+    return await leader(world, 1).wait_queue.serve(request(*arguments, **fields))
 
 
 @in_small_world
@@ -123,25 +123,27 @@ async def test_a_client_that_has_used_its_quantum_goes_to_the_end_in_its_old_ord
 
 
 @in_small_world
-async def test_a_contender_that_waits_in_another_group_keeps_its_ticket(world):
+async def test_a_waiter_that_waits_in_another_group_keeps_its_ticket(world):
     for _ in range(5):
         assert await serve_as(world, "patient", b"1", Action.GUARD, 1) == (Outcome.FREE, 1)
-        await asyncio.sleep(reservations.POLL_SECONDS)
+        await asyncio.sleep(wire.POLL_SECONDS)
 
 
 @in_small_world
-async def test_after_a_turn_has_run_out_its_client_begins_without_a_turn_for_a_while(world):
+async def test_after_a_grant_has_run_out_its_client_begins_without_a_grant_for_a_while(world):
     await serve_as(world, "slow", b"1")
-    await asyncio.sleep(TURN_SECONDS / 2)
+    await asyncio.sleep(GRANT_SECONDS / 2)
     await serve_as(world, "other", b"2")
-    await asyncio.sleep(TURN_SECONDS + 0.01)
+    await asyncio.sleep(GRANT_SECONDS + 0.01)
     outcome, ticket = await serve_as(world, "slow", b"3")
     assert outcome is Outcome.DROPPED
     assert (await serve_as(world, "slow", b"unrelated", writes=[b"x"]))[0] is Outcome.FREE
     assert (await serve_as(world, "slow", b"3", ticket=ticket))[0] is Outcome.FREE
     await asyncio.sleep(PROBATION_SECONDS)
     assert (await serve_as(world, "slow", b"4"))[0] is Outcome.FREE
-    assert not leader(world, 1).turns._fairness._probation_bytes, "probation would end for good at the limit"
+    assert not leader(world, 1).wait_queue._fairness._probation_bytes, (
+        "probation would end for good at the limit"
+    )
 
 
 # ---- Wide transactions
@@ -165,7 +167,7 @@ ONE_PREFIX, TWO_PREFIXES = [b"0/"], [b"0/", b"\xf0/"]
     ),
 )
 @in_small_world
-async def test_a_wide_transaction_gets_its_turn(world, *, kind, prefixes, count):
+async def test_a_wide_transaction_gets_its_grant(world, *, kind, prefixes, count):
     await run_wide(world, Random(1), accounts_in(prefixes, count), kind)
 
 
@@ -174,7 +176,7 @@ async def test_a_wide_transaction_gets_its_turn(world, *, kind, prefixes, count)
 async def test_a_clerks_own_transactions_queue_behind_its_wide_one(world):
     clerk = world.clerk()
     await run_wide(world, Random(1), accounts_in(TWO_PREFIXES, 300), "rewrites", [clerk] * 9)
-    assert not clerk._core.reservations.wide_writes
+    assert not clerk._core.wire.wide_writes
 
 
 @in_small_world
@@ -185,14 +187,14 @@ async def test_a_guard_waits_for_a_prepared_transaction_inside_a_range_that_it_w
     world.network.slow[slow.address, world.host_of(clerk).name] = 0.1
     commit = asyncio.create_task(clerk.atomic().expect(locked, "").put(b"\xf0", "1").commit())
     await asyncio.sleep(0.05)
-    guard = request(b"wide", Action.GUARD, writes=[], ranges=((b"0/", b"00", reservations.WRITE_COVER),))
-    outcome, _ = await leader(world, config.lookup(locked).gid).turns.serve(guard)
-    assert outcome is Outcome.TURN and commit.done() and await commit
+    guard = request(b"wide", Action.GUARD, writes=[], ranges=((b"0/", b"00", wire.WRITE_COVER),))
+    outcome, _ = await leader(world, config.lookup(locked).gid).wait_queue.serve(guard)
+    assert outcome is Outcome.GRANTED and commit.done() and await commit
 
 
 @pytest.mark.parametrize("caller", cases(["grpc", "redis"], fast=0))
 @in_small_world
-async def test_a_wide_transaction_of_a_gateway_or_proxy_gets_its_turn(world, *, caller):
+async def test_a_wide_transaction_of_a_gateway_or_proxy_gets_its_grant(world, *, caller):
     keys = accounts_in(TWO_PREFIXES if caller == "grpc" else ONE_PREFIX, 300)
     rng, clerk, is_over = Random(1), world.clerk(), False
 
@@ -211,7 +213,7 @@ async def test_a_wide_transaction_of_a_gateway_or_proxy_gets_its_turn(world, *, 
         names = [key.removeprefix(b"0/") for key in keys]  # The proxy adds the database's prefix.
         commands = [("MULTI",), ("MGET", *names), *(("INCRBY", key, "1000") for key in names), ("EXEC",)]
         assert len((await SimulatedProxy(world).connect().pipeline(commands))[-1]) == 1 + len(keys)
-    assert world_time() - began < TURN_SECONDS
+    assert world_time() - began < GRANT_SECONDS
     is_over = True
     await others
     assert {int(value) // 1000 for value in (await clerk.multi_get(keys)).values()} == {1}
@@ -237,13 +239,15 @@ def test_a_footprint_is_small_and_conflicts_wherever_its_transaction_does(seed):
 
 
 @in_small_world
-async def test_a_wide_transaction_has_a_longer_turn_even_where_it_has_one_key(world):
-    turns = leader(world, 1).turns
-    await turns.serve(Request(Action.WAIT, bytes(16), 0, covers.pack_footprint([b"a"], [], [], is_wide=True)))
+async def test_a_wide_transaction_has_a_longer_grant_even_where_it_has_one_key(world):
+    wait_queue = leader(world, 1).wait_queue
+    await wait_queue.serve(
+        Request(Action.WAIT, bytes(16), 0, covers.pack_footprint([b"a"], [], [], is_wide=True))
+    )
     await asyncio.sleep(0.85)
-    assert len(turns) == 1
+    assert len(wait_queue) == 1
     await asyncio.sleep(0.1)
-    assert not len(turns)
+    assert not len(wait_queue)
 
 
 def test_covers_leave_out_the_keys_between_distant_prefixes():
@@ -256,10 +260,10 @@ def test_covers_leave_out_the_keys_between_distant_prefixes():
 async def test_after_checksums_only_the_holders_own_commit_passes_its_guard(world):
     clerk = world.clerk()
     await clerk.put(b"0", b"")
-    serve = leader(world, (await world.config()).lookup(b"0").gid).turns.serve
+    serve = leader(world, (await world.config()).lookup(b"0").gid).wait_queue.serve
     guard = request(b"wide", Action.GUARD, writes=[b"0"])
     await serve(guard)
-    await serve(Request(Action.COMMIT, guard.contender, 1, reservations.pack_checksums([(PUT, b"0", b"own")])))
+    await serve(Request(Action.COMMIT, guard.waiter, 1, wire.pack_checksums([(PUT, b"0", b"own")])))
     other = asyncio.create_task(world.clerk().atomic().put(b"0", b"other").put(b"1", b"").commit())
     await asyncio.sleep(0.1)
     assert await clerk.atomic().expect(b"0", b"").put(b"0", b"own").commit() and not other.done()
@@ -269,12 +273,10 @@ async def test_after_checksums_only_the_holders_own_commit_passes_its_guard(worl
 
 def test_the_checksums_of_the_largest_transaction_of_a_proxy_are_accepted():
     writes = [(PUT, b"%d" % number, b"") for number in range(MAX_OPERATIONS)]
-    assert reservations.write_checksum(*writes[-1]) in reservations.unpack_checksums(
-        reservations.pack_checksums(writes)
-    )
+    assert wire.write_checksum(*writes[-1]) in wire.unpack_checksums(wire.pack_checksums(writes))
 
 
 @pytest.mark.parametrize("data", [b"", b"\1" * 10, bytes(7), bytes(6 + 4 * (MAX_OPERATIONS + 1))], ids=len)
 def test_malformed_checksums_are_rejected(data):
     with pytest.raises(MalformedFrame):
-        reservations.unpack_checksums(data)
+        wire.unpack_checksums(data)

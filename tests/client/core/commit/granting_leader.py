@@ -1,15 +1,15 @@
-"""A fake leader whose reply to reservations the test sets, and transactions to reserve."""
+"""A fake leader whose reply to `kv.reserve` the test sets, and transactions that queue."""
 
 import asyncio
 from random import Random
 
-from shardkv.client.core.commit.turns import MAX_KEYS, Reservation, ReservationClient, footprint_of
+from shardkv.client.core.commit.tickets import MAX_KEYS, QueueTicket, WaitQueueClient, footprint_of
 from shardkv.client.core.transport.router import Router
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.transactions import Body
-from shardkv.wire.kv.turns import Outcome, pack_reply, unpack_request
+from shardkv.wire.kv.wait_queue import Outcome, pack_reply, unpack_request
 from shardkv.wire.rpc.interface import Dialer
 from tests.doubles import controller_double
 
@@ -35,7 +35,7 @@ class Leader:
         self.router = Router(controller_double(last_address="c:1", dialer=Dialer()))
         self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, replicas)])
         self.router.learn_addresses(1, replicas)
-        self.client = ReservationClient(
+        self.client = WaitQueueClient(
             self.receive, self.router, Random(1), lambda timeout: asyncio.sleep(0), self.unfinished_writes
         )
 
@@ -48,7 +48,7 @@ class Leader:
     def actions(self):
         return [request.action for request in self.requests]
 
-    async def turn_for(self, body, guard=False, is_for_commit=False):
-        reservation = Reservation(self.client, is_for_commit)
-        await reservation.wait(footprint_of(body), 10, guard)
-        return reservation
+    async def grant_for(self, body, guard=False, is_for_commit=False):
+        ticket = QueueTicket(self.client, is_for_commit)
+        await ticket.wait(footprint_of(body), 10, guard)
+        return ticket

@@ -1,4 +1,4 @@
-"""Few of a clerk's transactions poll for one key, and the others wait in the clerk while the line advances."""
+"""Few of a clerk's transactions poll for one key, and the others wait in the clerk while the queue advances."""
 
 import asyncio
 from dataclasses import replace
@@ -7,9 +7,9 @@ from math import inf
 import pytest
 
 from shardkv.client.core.commit.pollers import Pollers
-from shardkv.client.core.commit.turns import MAX_RESERVATIONS_PER_KEY, Reservation, footprint_of
+from shardkv.client.core.commit.tickets import MAX_POLLERS_PER_KEY, QueueTicket, footprint_of
 from shardkv.wire.calls import Code, reject
-from shardkv.wire.kv.turns import NO_TICKET, TURN_SECONDS
+from shardkv.wire.kv.wait_queue import GRANT_SECONDS, NO_TICKET
 from tests.client.core.commit.scripted_transactions import (
     BOTH,
     DROPPED,
@@ -29,13 +29,13 @@ LONG = 1000  # This timeout does not pass in any test.
 
 async def occupy_slots(queues, body=ONE_KEY):
     """Start as many pollers as a key may have, and return their tasks."""
-    pollers = [asyncio.create_task(queues.reserve(body, timeout=LONG)) for _ in range(MAX_RESERVATIONS_PER_KEY)]
+    pollers = [asyncio.create_task(queues.join(body, timeout=LONG)) for _ in range(MAX_POLLERS_PER_KEY)]
     await asyncio.sleep(RTT / 2)
     return pollers
 
 
-def contenders(queues):
-    return {poll.request.contender for poll in queues.polls}
+def waiters(queues):
+    return {poll.request.waiter for poll in queues.polls}
 
 
 @pytest.mark.parametrize(
@@ -57,10 +57,10 @@ async def test_a_transaction_waits_behind_pollers_with_one_of_its_keys_and_the_s
     queues = Queues()
     queues.replies[1] = [LOST]
     await occupy_slots(queues)
-    reservation = Reservation(queues.client, is_for_commit)
-    await reservation.wait(footprint_of(body), 0.1)
-    assert len(contenders(queues)) == MAX_RESERVATIONS_PER_KEY + (not waits)
-    assert reservation.is_crowded == reservation.has_waited == waits
+    ticket = QueueTicket(queues.client, is_for_commit)
+    await ticket.wait(footprint_of(body), 0.1)
+    assert len(waiters(queues)) == MAX_POLLERS_PER_KEY + (not waits)
+    assert ticket.is_crowded == ticket.has_waited == waits
 
 
 @pytest.mark.parametrize(("end", "waits"), [(b"e", True), (b"b", False)], ids=["inside", "outside"])
@@ -70,7 +70,7 @@ async def test_transactions_that_write_other_keys_share_slots_if_those_lie_in_th
     queues.replies[1] = [LOST]
     first, second = (replace(body_of([key]), ranges=((b"a", end, b""),)) for key in (b"c", b"d"))
     await occupy_slots(queues, first)
-    assert (await queues.reserve(second, timeout=0.1)).is_crowded == waits
+    assert (await queues.join(second, timeout=0.1)).is_crowded == waits
 
 
 @in_virtual_time
@@ -78,30 +78,30 @@ async def test_unused_slots_that_are_not_collected_yet_do_not_let_a_transaction_
     queues = Queues()
     queues.replies[1] = [LOST]
     await occupy_slots(queues)
-    unused = Reservation(queues.client)
+    unused = QueueTicket(queues.client)
     unused.footprint = footprint_of(body_of([b"0"]))
     kept_alive = unused._find_pollers(has_deadline=False)
-    reservation = await queues.reserve(body_of([b"0", b"a"]), timeout=0.1)
-    assert reservation.is_crowded and not kept_alive.is_in_use
+    ticket = await queues.join(body_of([b"0", b"a"]), timeout=0.1)
+    assert ticket.is_crowded and not kept_alive.is_in_use
 
 
 @in_virtual_time
-async def test_the_slots_pass_on_in_order_even_if_the_turns_never_end():
+async def test_the_slots_pass_on_in_order_even_if_the_grants_never_end():
     queues, order = Queues(), []
 
-    async def reserve(number):
-        assert (await queues.reserve(ONE_KEY, timeout=LONG)).has_turn
+    async def join(number):
+        assert (await queues.join(ONE_KEY, timeout=LONG)).has_grant
         order.append(number)
 
-    await asyncio.gather(*map(reserve, range(5 * MAX_RESERVATIONS_PER_KEY)))
+    await asyncio.gather(*map(join, range(5 * MAX_POLLERS_PER_KEY)))
     assert order == sorted(order) and now() == 5 * RTT
 
 
 @in_virtual_time
-async def test_a_transaction_that_has_lost_in_its_turn_needs_no_slot_again():
+async def test_a_transaction_that_has_lost_during_its_grant_needs_no_slot_again():
     queues = Queues()
-    holder = await queues.reserve(ONE_KEY)
-    queues.replies[1] = [*[LOST] * MAX_RESERVATIONS_PER_KEY, FREE]
+    holder = await queues.join(ONE_KEY)
+    queues.replies[1] = [*[LOST] * MAX_POLLERS_PER_KEY, FREE]
     await occupy_slots(queues)
     assert await holder.wait(footprint_of(ONE_KEY), 1, guard=True)
 
@@ -118,7 +118,7 @@ async def test_a_transaction_that_has_lost_in_its_turn_needs_no_slot_again():
     ids=["advancing", "no total", "silent leader", "no leader", "no leader in one group"],
 )
 @in_virtual_time
-async def test_a_wait_outlasts_half_of_the_timeout_only_while_the_line_advances(
+async def test_a_wait_outlasts_half_of_the_timeout_only_while_the_queue_advances(
     body, reply, total_timeout, seconds
 ):
     queues = Queues()
@@ -126,13 +126,13 @@ async def test_a_wait_outlasts_half_of_the_timeout_only_while_the_line_advances(
     first, *_ = await occupy_slots(queues, body)
     began = now()
     asyncio.get_running_loop().call_later(0.5, first.cancel)
-    assert not await Reservation(queues.client).wait(footprint_of(body), 0.2, total_timeout=total_timeout)
+    assert not await QueueTicket(queues.client).wait(footprint_of(body), 0.2, total_timeout=total_timeout)
     assert now() - began == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(("reply", "last_seconds"), [(WAITING, 1.0), (LOST, 0.5)], ids=["advancing", "stalled"])
 @in_virtual_time
-async def test_calls_with_a_deadline_have_slots_of_their_own_and_wait_for_them_while_the_line_advances(
+async def test_calls_with_a_deadline_have_slots_of_their_own_and_wait_for_them_while_the_queue_advances(
     reply, last_seconds
 ):
     queues = Queues()
@@ -141,14 +141,14 @@ async def test_calls_with_a_deadline_have_slots_of_their_own_and_wait_for_them_w
 
     async def wait(timeout):
         began = now()
-        assert not await Reservation(queues.client).wait(footprint_of(ONE_KEY), timeout, total_timeout=timeout)
+        assert not await QueueTicket(queues.client).wait(footprint_of(ONE_KEY), timeout, total_timeout=timeout)
         return now() - began
 
-    ahead = asyncio.gather(*(wait(20) for _ in range(MAX_RESERVATIONS_PER_KEY)))
+    ahead = asyncio.gather(*(wait(20) for _ in range(MAX_POLLERS_PER_KEY)))
     await asyncio.sleep(0.1)
-    assert len(contenders(queues)) == 2 * MAX_RESERVATIONS_PER_KEY
+    assert len(waiters(queues)) == 2 * MAX_POLLERS_PER_KEY
     assert await wait(1) == pytest.approx(last_seconds)
-    assert await ahead == pytest.approx([10] * MAX_RESERVATIONS_PER_KEY)
+    assert await ahead == pytest.approx([10] * MAX_POLLERS_PER_KEY)
 
 
 @pytest.mark.parametrize(
@@ -193,15 +193,15 @@ async def test_a_slot_passes_on_in_order_and_past_cancelled_waiters(has_deadline
 
 @pytest.mark.parametrize(("replies", "has_polled"), [([FREE, FREE], True), ([WAITING, DROPPED], False)])
 @in_virtual_time
-async def test_turns_show_that_the_line_advances_but_joining_and_being_dropped_do_not(replies, has_polled):
-    queues, callers = Queues(), 20 * MAX_RESERVATIONS_PER_KEY
-    first, second = ([reply] * MAX_RESERVATIONS_PER_KEY for reply in replies)
+async def test_grants_show_that_the_queue_advances_but_joining_and_being_dropped_do_not(replies, has_polled):
+    queues, callers = Queues(), 20 * MAX_POLLERS_PER_KEY
+    first, second = ([reply] * MAX_POLLERS_PER_KEY for reply in replies)
     queues.replies[1] = (first + second) * callers
-    ahead = asyncio.gather(*(queues.reserve(BOTH, timeout=LONG) for _ in range(callers)))
+    ahead = asyncio.gather(*(queues.join(BOTH, timeout=LONG) for _ in range(callers)))
     await asyncio.sleep(RTT / 2)
-    await Reservation(queues.client).wait(footprint_of(BOTH), 10 * RTT, total_timeout=inf)
+    await QueueTicket(queues.client).wait(footprint_of(BOTH), 10 * RTT, total_timeout=inf)
     await ahead
-    assert len(contenders(queues)) == callers + has_polled
+    assert len(waiters(queues)) == callers + has_polled
 
 
 @pytest.mark.parametrize(("total_timeout", "seconds"), [(inf, 0.15 + 0.1), (0.2, 0.2)])
@@ -209,13 +209,13 @@ async def test_turns_show_that_the_line_advances_but_joining_and_being_dropped_d
 async def test_the_time_for_polling_begins_with_the_slot_but_ends_within_the_total(total_timeout, seconds):
     queues = Queues()
     queues.replies[1] = [WAITING]
-    ahead = (Reservation(queues.client) for _ in range(MAX_RESERVATIONS_PER_KEY))
+    ahead = (QueueTicket(queues.client) for _ in range(MAX_POLLERS_PER_KEY))
     waits = (each.wait(footprint_of(ONE_KEY), LONG, total_timeout=LONG * total_timeout) for each in ahead)
     first, *_ = map(asyncio.create_task, waits)
     await asyncio.sleep(RTT / 2)
     began = now()
     asyncio.get_running_loop().call_later(0.15, first.cancel)
-    assert not await Reservation(queues.client).wait(footprint_of(ONE_KEY), 0.2, total_timeout=total_timeout)
+    assert not await QueueTicket(queues.client).wait(footprint_of(ONE_KEY), 0.2, total_timeout=total_timeout)
     assert now() - began == pytest.approx(seconds)
 
 
@@ -224,16 +224,16 @@ async def test_closing_the_clerk_ends_the_waits_inside_it_at_once():
     queues = Queues()
     queues.replies[1] = [LOST]
     asyncio.get_running_loop().call_later(1, queues.client.close)
-    waited = await asyncio.gather(*(queues.reserve(ONE_KEY) for _ in range(3 * MAX_RESERVATIONS_PER_KEY)))
-    assert now() == 1 and not any(reservation.has_turn for reservation in waited)
+    waited = await asyncio.gather(*(queues.join(ONE_KEY) for _ in range(3 * MAX_POLLERS_PER_KEY)))
+    assert now() == 1 and not any(ticket.has_grant for ticket in waited)
 
 
-@pytest.mark.parametrize(("seconds", "ticket"), [(TURN_SECONDS / 2, 1), (2 * TURN_SECONDS, NO_TICKET)])
+@pytest.mark.parametrize(("seconds", "number"), [(GRANT_SECONDS / 2, 1), (2 * GRANT_SECONDS, NO_TICKET)])
 @in_virtual_time
-async def test_after_a_slow_attempt_without_a_turn_a_transaction_queues_as_a_newcomer(seconds, ticket):
+async def test_after_a_slow_attempt_without_a_grant_a_transaction_queues_as_a_newcomer(seconds, number):
     queues = Queues()
     queues.replies[1] = [DROPPED, FREE]
-    reservation = await queues.reserve(ONE_KEY)
+    ticket = await queues.join(ONE_KEY)
     await asyncio.sleep(seconds)
-    assert await reservation.wait(footprint_of(ONE_KEY), 10)
-    assert queues.polls[-1].request.ticket == ticket
+    assert await ticket.wait(footprint_of(ONE_KEY), 10)
+    assert queues.polls[-1].request.ticket == number

@@ -1,6 +1,6 @@
-"""The wire format of `kv.reserve`, the long poll with which a transaction waits for its turn at contended keys.
+"""The wire format of `kv.reserve`, the long poll with which a transaction queues for contended keys.
 
-    request    action u8 | contender id | ticket u64 | footprint, unless the action is COMMIT or LEAVE
+    request    action u8 | waiter id | ticket u64 | footprint, unless the action is COMMIT or LEAVE
     reply      outcome u8 | ticket u64
 
 A *footprint* is a transaction's body without its values. It must fit into one operation, so a wide transaction
@@ -10,8 +10,8 @@ its fingerprint.
 In place of a footprint, COMMIT may have the checksums of the transaction's writes, by which the leader
 recognizes the commit.
 
-A transaction in line is a *contender*. `shardkv/server/contention/turns.py` has the protocol. This module is
-pure.
+A transaction in the queue is a *waiter*. `shardkv/server/contention/wait_queue.py` has the protocol. This
+module is pure.
 """
 
 import struct
@@ -33,21 +33,21 @@ READ_COVER, WRITE_COVER = b"r", b"w"
 CHECKSUMS_TAG = bytes(6)  # No footprint begins like this, because it would have no keys.
 MAX_CHECKSUMS = MAX_PARTS * MAX_PART_KEYS  # The Redis proxy allows more writes than a clerk does.
 
-# The leader drops a contender this long after its last reply, so a turn lasts this long at most.
-TURN_SECONDS = 0.5
-# The turn of a transaction with covers. Merely reading and sending its keys can take most of a normal turn.
-WIDE_TURN_SECONDS = 0.9
-# The length of a poll. A dead contender delays others by at most the sum of both times.
+# The leader drops a waiter this long after its last reply, so a grant lasts this long at most.
+GRANT_SECONDS = 0.5
+# The grant of a transaction with covers. Merely reading and sending its keys can take most of a normal grant.
+WIDE_GRANT_SECONDS = 0.9
+# The length of a poll. A dead waiter delays others by at most the sum of both times.
 POLL_SECONDS = 0.25
-# This replaces `POLL_SECONDS` for LONG_WAIT while others are ahead, so that a long line causes few polls.
+# This replaces `POLL_SECONDS` for LONG_WAIT while others are ahead, so that a long queue causes few polls.
 LONG_POLL_SECONDS = 2.0
 
 
 class Action(IntEnum):
     JOIN = 0  # Get a ticket, without waiting.
-    WAIT = 1  # Wait for the turn.
-    GUARD = 2  # Wait for the turn, and hold back other writes to the keys during it.
-    COMMIT = 3  # Let transactions pass the guard, because the contender's own follows.
+    WAIT = 1  # Wait for the grant.
+    GUARD = 2  # Wait for the grant, and hold back other writes to the keys during it.
+    COMMIT = 3  # Let transactions pass the guard, because the waiter's own follows.
     LEAVE = 4
     LONG_WAIT = 5  # Like WAIT, with a longer poll.
 
@@ -58,28 +58,28 @@ class Action(IntEnum):
 
 class Outcome(IntEnum):
     WAITING = 0
-    TURN = 1  # It is the contender's turn, after a wait.
-    FREE = 2  # It is the contender's turn, and this poll did not have to wait.
-    DROPPED = 3  # The contender is not in the queue, and must go on without a turn.
+    GRANTED = 1  # The waiter has the grant, after a wait.
+    FREE = 2  # The waiter has the grant, and this poll did not have to wait.
+    DROPPED = 3  # The waiter is not in the queue, and must go on without a grant.
 
 
 class Request(NamedTuple):
     action: Action
-    contender: bytes  # A random id, which lasts for all attempts of one transaction.
+    waiter: bytes  # A random id, which lasts for all attempts of one transaction.
     ticket: int = NO_TICKET
     footprint: bytes = b""  # A packed `Body`.
 
 
 def pack_request(request: Request) -> bytes:
-    return REQUEST.pack(request.action, request.contender, request.ticket) + request.footprint
+    return REQUEST.pack(request.action, request.waiter, request.ticket) + request.footprint
 
 
 def unpack_request(data: bytes) -> Request:
     """Unpack the output of `pack_request`, except for the footprint. Raises MalformedFrame."""
     if len(data) < REQUEST.size or data[0] >= len(Action):
-        raise MalformedFrame("a request for a reservation has an unknown format")
-    action, contender, ticket = REQUEST.unpack_from(data)
-    return Request(Action(action), contender, min(ticket, MAX_TICKET), data[REQUEST.size :])
+        raise MalformedFrame("a request for a grant has an unknown format")
+    action, waiter, ticket = REQUEST.unpack_from(data)
+    return Request(Action(action), waiter, min(ticket, MAX_TICKET), data[REQUEST.size :])
 
 
 def write_checksum(kind: int, key: bytes, value: bytes) -> int:
@@ -112,6 +112,6 @@ def pack_reply(outcome: Outcome, ticket: int) -> bytes:
 def unpack_reply(data: bytes) -> tuple[Outcome, int]:
     """Return the outcome and the ticket. Raises MalformedFrame."""
     if len(data) != REPLY.size or data[0] >= len(Outcome):
-        raise MalformedFrame("the reply to a request for a reservation has an unknown format")
+        raise MalformedFrame("the reply to a request for a grant has an unknown format")
     outcome, ticket = REPLY.unpack(data)
     return Outcome(outcome), ticket

@@ -1,4 +1,4 @@
-"""Random walks over one leader's line of turns, which check the invariants in the docstring of `turns.py`."""
+"""Random walks over one leader's wait queue, which check the invariants in the docstring of `wait_queue.py`."""
 
 import asyncio
 from itertools import combinations
@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 import pytest
 
-from shardkv.server.contention.turn_fairness import PROBATION_SECONDS, TICKET_GAP
+from shardkv.server.contention.fairness import PROBATION_SECONDS, TICKET_GAP
 from shardkv.wire.kv.frames import PUT
-from shardkv.wire.kv.turns import POLL_SECONDS, READ_COVER, WIDE_TURN_SECONDS, WRITE_COVER, Action
+from shardkv.wire.kv.wait_queue import POLL_SECONDS, READ_COVER, WIDE_GRANT_SECONDS, WRITE_COVER, Action
 from tests.helpers.cases import cases
-from tests.server.contention.turn_leader import COMMIT, FREE, GUARD, JOIN, LEAVE, TURN, WAIT, Leader, body
+from tests.server.contention.queue_leader import COMMIT, FREE, GRANTED, GUARD, JOIN, LEAVE, WAIT, Leader, body
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 
@@ -45,11 +45,11 @@ class Walk:
 
     def __init__(self, seed):
         self.rng, self.leader = Random(seed), Leader()
-        self.turns = self.leader.turns
+        self.grants = self.leader.wait_queue
         self.keys, self.polls, self.writes = {}, {}, []
         self.known_tickets = dict.fromkeys(NAMES, 0)  # As a clerk does, it keeps the highest that it has seen.
         self.tickets_in_line = {}
-        self.turn_count = 0
+        self.grant_count = 0
 
     async def step(self):
         rng, name = self.rng, self.rng.choice(NAMES)
@@ -72,7 +72,7 @@ class Walk:
     async def write(self, key):
         began = world_time()
         await (await self.leader.hold(PUT, key.encode()))
-        assert world_time() - began <= WIDE_TURN_SECONDS + INSTANT
+        assert world_time() - began <= WIDE_GRANT_SECONDS + INSTANT
 
     async def request(self, name, action: Action):
         rng, needs = self.rng, None
@@ -92,13 +92,13 @@ class Walk:
         outcome, ticket = await self.leader.send(name, action, self.known_tickets[name], needs)
         self.known_tickets[name] = max(self.known_tickets[name], ticket)
         assert world_time() - began <= POLL_SECONDS + INSTANT
-        if outcome in (TURN, FREE):
+        if outcome in (GRANTED, FREE):
             assert name in self.first_names()
-            self.turn_count += 1
+            self.grant_count += 1
 
     def first_names(self):
-        """The model's answer to who may have the turn."""
-        names = [each.id.decode() for each in self.turns._line]
+        """The model's answer to who may have the grant."""
+        names = [each.id.decode() for each in self.grants._queue]
         blocked = {later for ahead, later in combinations(names, 2) if self.conflict(ahead, later)}
         return set(names) - blocked
 
@@ -106,37 +106,37 @@ class Walk:
         return self.keys[one].conflicts_with(self.keys[other])
 
     def check(self):
-        line, first_names = list(self.turns._line), self.first_names()
+        line, first_names = list(self.grants._queue), self.first_names()
         order = [(each.ticket, each.id) for each in line]
         tickets = {each.id: each.ticket for each in line}
         assert order == sorted(order) and len(tickets) == len(line)
         assert all(ticket >= self.tickets_in_line.get(name, 0) for name, ticket in tickets.items())
         self.tickets_in_line = tickets
 
-        for position, contender in enumerate(line):
-            name, blocker = contender.id.decode(), contender.blocker
-            assert set(contender.blocked) == {each for each in line if each.blocker is contender}
+        for position, waiter in enumerate(line):
+            name, blocker = waiter.id.decode(), waiter.blocker
+            assert set(waiter.blocked) == {each for each in line if each.blocker is waiter}
             if name in first_names:
                 assert blocker is None
                 assert self.polls[name].done(), "no key is locked, so it has nothing to wait for"
             else:
                 assert blocker in line[:position] and self.conflict(name, blocker.id.decode())
-            assert not contender.guard.is_closed or contender.guard in self.turns.guarded
-        assert all(holder in line and holder.blocker is None for holder in self.turns.guarded.values())
+            assert not waiter.guard.is_closed or waiter.guard in self.grants.guarded
+        assert all(holder in line and holder.blocker is None for holder in self.grants.guarded.values())
 
 
 @pytest.mark.parametrize("seed", cases(range(60), fast=8))
 @in_virtual_time
-async def test_the_invariants_hold_and_silence_empties_the_line(seed):
+async def test_the_invariants_hold_and_silence_empties_the_queue(seed):
     walk = Walk(seed)
     for _ in range(300):
         await walk.step()
         walk.check()
     await asyncio.gather(*walk.polls.values(), *walk.writes)
-    assert walk.turn_count > 10
+    assert walk.grant_count > 10
 
-    await asyncio.sleep(POLL_SECONDS + WIDE_TURN_SECONDS)
-    turns, line = walk.turns, walk.turns._line
-    assert not (len(turns) or turns.settling or turns.guarded or line.clients or line._footprint_bytes)
+    await asyncio.sleep(POLL_SECONDS + WIDE_GRANT_SECONDS)
+    grants, line = walk.grants, walk.grants._queue
+    assert not (len(grants) or grants.settling or grants.guarded or line.clients or line._footprint_bytes)
     await asyncio.sleep(PROBATION_SECONDS)
-    assert not (turns._fairness._on_probation or turns._fairness._probation_bytes)
+    assert not (grants._fairness._on_probation or grants._fairness._probation_bytes)

@@ -1,4 +1,4 @@
-"""Turns over real connections, for a user with key prefixes."""
+"""Grants over real connections, for a user with key prefixes."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
@@ -11,7 +11,7 @@ from shardkv.testing import ThrowawayCluster
 pytestmark = pytest.mark.processes
 
 
-def test_a_user_with_many_prefixes_gets_a_turn_for_a_wide_transaction():
+def test_a_user_with_many_prefixes_gets_a_grant_for_a_wide_transaction():
     prefixes = [f"tenant/{number:02}/" for number in range(64)]
     keys = [f"{prefix}{number}" for prefix in prefixes for number in range(5)]
     with ThrowawayCluster() as cluster, ThreadPoolExecutor(4) as threads:

@@ -1,21 +1,21 @@
-"""One leader's line of contending transactions, which a test drives request by request."""
+"""One leader's queue of contending transactions, which a test drives request by request."""
 
 import asyncio
 
-from shardkv.server.contention.reservations import Waiters
-from shardkv.server.contention.turn_fairness import TICKET_GAP
-from shardkv.server.contention.turns import Turns
+from shardkv.server.contention.fairness import TICKET_GAP
+from shardkv.server.contention.reservations import Reservations
+from shardkv.server.contention.wait_queue import WaitQueue
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import PREPARE, PUT, WRITE, Limits
 from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, pack, pack_prepare
-from shardkv.wire.kv.turns import Action, Outcome, Request, pack_checksums
+from shardkv.wire.kv.wait_queue import Action, Outcome, Request, pack_checksums
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.server.sample_frames import frame_of
 from tests.state.versioned_groups import Groups
 
 JOIN, WAIT, GUARD, COMMIT, LEAVE, LONG_WAIT = Action
-WAITING, TURN, FREE, DROPPED = Outcome
+WAITING, GRANTED, FREE, DROPPED = Outcome
 
 
 def body(writes="", reads="", ranges=(), value=b""):
@@ -30,8 +30,8 @@ class Leader:
     waiting_proposals = 0
 
     def __init__(self):
-        self.groups, self.waiters = Groups(LEVEL), Waiters(lambda payload: None)
-        self.turns = Turns(self, self.groups.machine(1), self.waiters)
+        self.groups, self.reservations = Groups(LEVEL), Reservations(lambda payload: None)
+        self.wait_queue = WaitQueue(self, self.groups.machine(1), self.reservations)
         self._footprints = {}
 
     def check_leader(self): ...
@@ -42,7 +42,7 @@ class Leader:
             self._footprints[name] = pack(needs)
         footprint = self._footprints.setdefault(name, pack(body("a")))
         CONNECTION.set(name.split()[0] if " " in name else None)
-        return await self.turns.serve(Request(action, name.encode(), ticket, footprint))
+        return await self.wait_queue.serve(Request(action, name.encode(), ticket, footprint))
 
     async def join(self, *names):
         for name in names:
@@ -56,7 +56,7 @@ class Leader:
 
     async def commit(self, name, writes=None):
         checksums = b"" if writes is None else pack_checksums(writes.writes)
-        return await self.turns.serve(Request(COMMIT, name.encode(), 1, checksums))
+        return await self.wait_queue.serve(Request(COMMIT, name.encode(), 1, checksums))
 
     async def ticket(self, name):
         return (await self.send(name))[1]
@@ -66,7 +66,7 @@ class Leader:
 
     async def hold(self, kind, key, value=b""):
         """Let a write arrive. The task ends when the guards let it pass."""
-        write = asyncio.ensure_future(self.turns.wait_for_guards(frame_of(WRITE, [(kind, key, value)])))
+        write = asyncio.ensure_future(self.wait_queue.wait_for_guards(frame_of(WRITE, [(kind, key, value)])))
         await asyncio.sleep(0)
         return write
 
@@ -75,4 +75,4 @@ class Leader:
         prepare = pack_prepare(Prepare(1000, ParticipantList(1, ((b"", b""),)), pack(prepared)))
         section = frames.pack_section(1, b"s" * 16, 2, bytes([PREPARE]), [2], [prepared.primary_key], [prepare])
         frame = frames.pack_frame(WRITE, 0, 1000, [section], version=frames.VERSION)
-        return bool(self.waiters.abort_conflicts(frame, frames.check_frame(frame, WRITE, Limits()))[1])
+        return bool(self.reservations.abort_conflicts(frame, frames.check_frame(frame, WRITE, Limits()))[1])
