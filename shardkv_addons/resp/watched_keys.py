@@ -16,7 +16,7 @@ class WatchedKeys:
     def __init__(self) -> None:
         self.keys: set[bytes] = set()
         self.expected: list[tuple[bytes, bytes | None]] = []  # The commit must find these fingerprints.
-        self.has_changed = False  # Whether EXEC is known to fail (`watch_turns.py`).
+        self.has_changed = False  # Whether EXEC is known to fail (`watch_queues.py`).
 
     def add(self, key: bytes, state: KeyState) -> None:
         self.keys.add(key)

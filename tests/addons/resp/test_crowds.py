@@ -11,7 +11,7 @@ from shardkv_addons.resp.lock_polls import (
     SEND_INTERVAL_SECONDS,
     LockPolls,
 )
-from shardkv_addons.resp.watch_turns import TURN_SECONDS, WatchTurns
+from shardkv_addons.resp.watch_queues import GRANT_SECONDS, WatchGrants
 from tests.addons.resp.raw_client import encode_commands
 from tests.addons.resp.simulated import multi, now, start_proxy
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -20,7 +20,7 @@ from tests.sim.world import in_world
 pytestmark = pytest.mark.costly
 
 ONE_REPLICA = {"groups": [1], "shards": 1, "controllers": 1, "replicas": 1}
-PROMPT_SECONDS = TURN_SECONDS / 2
+PROMPT_SECONDS = GRANT_SECONDS / 2
 
 
 def count_operations(proxy):
@@ -55,11 +55,11 @@ async def test_a_crowd_of_watch_loops_wastes_only_its_first_attempts(world):
     before = count_operations(proxy)
     await asyncio.gather(*(increment(proxy.connect()) for _ in range(100)))
     assert count_operations(proxy) - before <= 100 * 2 * 3
-    assert await proxy.connect()("GET", "a") == b"100" and not proxy.clerk.watch_lines
+    assert await proxy.connect()("GET", "a") == b"100" and not proxy.clerk.watch_queues
 
 
 @in_world(**ONE_REPLICA)
-async def test_watch_loops_whose_turns_come_too_late_lose_no_update_and_send_no_commit(world):
+async def test_watch_loops_whose_grants_come_too_late_lose_no_update_and_send_no_commit(world):
     proxy = await start_proxy(world)
     world.network.distance = lambda source, target: 0.005
     proxy.clerk.timeout = 0.5
@@ -70,10 +70,10 @@ async def test_watch_loops_whose_turns_come_too_late_lose_no_update_and_send_no_
 
 
 @in_world(**ONE_REPLICA)
-async def test_a_watch_whose_turn_comes_too_late_commits_if_its_key_has_not_changed(world):
+async def test_a_watch_whose_grant_comes_too_late_commits_if_its_key_has_not_changed(world):
     proxy = await start_proxy(world)
     *idle, last = [await after_conflict(proxy) for _ in range(8)]
-    proxy.clerk.timeout = 4 * TURN_SECONDS
+    proxy.clerk.timeout = 4 * GRANT_SECONDS
     await asyncio.gather(*(client("WATCH", "a") for client in [*idle, last]))
     assert (await last.pipeline(multi(["SET", "a", 0])))[-1] == ["+OK"]
 
@@ -86,13 +86,13 @@ async def test_an_idle_watcher_delays_others_only_after_a_conflict_and_only_once
     assert await seconds_of(increment(other)) < PROMPT_SECONDS
     await idle("WATCH", "a")
     assert await seconds_of(increment(proxy.connect())) < PROMPT_SECONDS
-    assert PROMPT_SECONDS < await seconds_of(increment(other)) < TURN_SECONDS + PROMPT_SECONDS
+    assert PROMPT_SECONDS < await seconds_of(increment(other)) < GRANT_SECONDS + PROMPT_SECONDS
     await idle.pipeline([["UNWATCH"], ["WATCH", "a"]])
     assert await seconds_of(increment(other)) < PROMPT_SECONDS
 
 
 @in_world(**ONE_REPLICA)
-async def test_a_turn_ends_with_unwatch_and_with_its_connection(world):
+async def test_a_grant_ends_with_unwatch_and_with_its_connection(world):
     proxy = await start_proxy(world)
     first, second, third, last = [await after_conflict(proxy) for _ in range(4)]
     await first("WATCH", "a")
@@ -102,28 +102,28 @@ async def test_a_turn_ends_with_unwatch_and_with_its_connection(world):
     for client in third, second:
         client.inbound.close_reason = "evicted"
         client.connection.connection_lost(None)
-    assert await seconds_of(increment(last)) < PROMPT_SECONDS and not proxy.clerk.watch_lines
+    assert await seconds_of(increment(last)) < PROMPT_SECONDS and not proxy.clerk.watch_queues
 
 
 @in_virtual_time
-async def test_a_watch_that_is_repeated_after_a_failed_read_does_not_wait_for_its_own_turn():
-    lines, turns = {}, WatchTurns()
-    turns.on_exec([b"a"])
-    await turns.take(lines, [b"a"], 1.0)
-    assert await seconds_of(turns.take(lines, [b"a"], 1.0)) < PROMPT_SECONDS
+async def test_a_watch_that_is_repeated_after_a_failed_read_does_not_wait_for_its_own_grant():
+    queues, grants = {}, WatchGrants()
+    grants.on_exec([b"a"])
+    await grants.take(queues, [b"a"], 1.0)
+    assert await seconds_of(grants.take(queues, [b"a"], 1.0)) < PROMPT_SECONDS
 
 
 @in_virtual_time
 async def test_a_watch_that_has_given_up_leaves_its_line():
-    lines, holder, waiter = {}, WatchTurns(), WatchTurns()
-    for turns in holder, waiter:
-        turns.on_exec([b"a"])
-        await turns.take(lines, [b"a"], TURN_SECONDS / 2)
-    assert holder.has_turn and not waiter.has_turn and not lines[b"a"].waiters
+    queues, holder, waiter = {}, WatchGrants(), WatchGrants()
+    for grants in holder, waiter:
+        grants.on_exec([b"a"])
+        await grants.take(queues, [b"a"], GRANT_SECONDS / 2)
+    assert holder.has_grant and not waiter.has_grant and not queues[b"a"].waiters
 
 
 @in_world(**ONE_REPLICA)
-async def test_clients_take_no_turns_at_a_key_that_they_only_watch(world):
+async def test_clients_do_not_queue_for_a_key_that_they_only_watch(world):
     proxy = await start_proxy(world)
     clients = [await after_conflict(proxy, f"own{number}") for number in range(2)]
     assert await seconds_of(asyncio.gather(*(client("WATCH", "a") for client in clients))) < PROMPT_SECONDS

@@ -152,7 +152,7 @@ async def test_pipelines_of_several_proxies_count_exactly_on_a_hot_key_and_never
     began = now()
     await alongside([count_once], asyncio.gather(*(repeat(each.connect()) for each in proxies[:2] * 2)))
     assert sorted(counts) == list(range(1, len(counts) + 1))
-    assert pairs < mixed_batch.MIN_UNITS_FOR_TURN or 4 * 3 * 2 * pairs / (now() - began) > 10_000
+    assert pairs < mixed_batch.MIN_UNITS_FOR_GRANT or 4 * 3 * 2 * pairs / (now() - began) > 10_000
 
 
 @in_two_groups
