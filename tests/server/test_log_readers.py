@@ -62,7 +62,7 @@ async def test_only_the_calls_of_an_archiver_advance_its_position(requests, inde
     assert archiver.index == index
 
 
-@in_virtual_time
+@in_virtual_time(limit=1_000_000.0)
 async def test_an_archiver_counts_as_gone_after_a_long_silence():
     archiver = ArchiverPosition(OneReplica().machine)
     archiver.record_read(renewal(5))
