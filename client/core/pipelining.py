@@ -1,6 +1,6 @@
 """Executes a batch of writes with one waiter for all of them, which costs much less than one for each.
 
-`load` keeps several such batches in flight (`internal.py::start_batch`).
+`load` keeps several such batches in flight (`internal.py::PutBatch`).
 """
 
 import asyncio

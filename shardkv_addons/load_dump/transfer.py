@@ -36,10 +36,8 @@ from shardkv import (
 )
 from shardkv.client._sync.snapshots import export_entries, take_snapshot
 from shardkv.client.core.limits import HIGHEST_LIMITS
-from shardkv.client.core.requests import check_key, check_value, with_ttl
-from shardkv.client.internal import StartedBatch, start_batch
+from shardkv.client.internal import PutBatch
 from shardkv.wire.kv.entries import WireEntry
-from shardkv.wire.kv.frames import PUT
 from shardkv.wire.util.files import replacing
 from shardkv.wire.util.text import plural
 from shardkv.wire.util.text_files import UnreadableText
@@ -206,8 +204,7 @@ class LoadInput:
                 records = keys.checked(records, self.name)
             for record in records:
                 try:
-                    check_key(self._under + record.key if record.key else b"", limits)
-                    check_value(record.value, limits)
+                    PutBatch.check(self._under + record.key if record.key else b"", record.value, limits)
                 except ShardKVError as error:
                     raise BadRecord(record.line, str(error), record.unit) from None
                 yield record.with_prefix(self._under)
@@ -271,7 +268,7 @@ class BatchLoader:
         self._done = _Position(0, after or 0)  # All records up to here are loaded.
         self._sent = self._done  # No later record is loaded. Those between the two positions may be.
         # Each batch in flight has its end and its keys. The oldest is first.
-        self._in_flight = deque[tuple[StartedBatch, _Position, list[bytes]]]()
+        self._in_flight = deque[tuple[PutBatch, _Position, list[bytes]]]()
         self.keys = DistinctKeys()  # Those that are loaded.
 
     def load(self, clerk: ShardClerk, progress: Progress) -> None:
@@ -306,12 +303,9 @@ class BatchLoader:
             raise
 
     def _start(self, clerk: ShardClerk, batch: list[Record]) -> None:
-        writes = []
-        for record in batch:
-            kind, argument = with_ttl(PUT, record.value, record.ttl)
-            writes.append((kind, record.key, argument))
+        puts = [(record.key, record.value, record.ttl) for record in batch]
         self._sent = _Position(self._sent.records + len(batch), batch[-1].line)
-        self._in_flight.append((start_batch(clerk, writes), self._sent, [record.key for record in batch]))
+        self._in_flight.append((PutBatch(clerk, puts), self._sent, [record.key for record in batch]))
 
     def _wait(self, max_in_flight: int, seconds: float = inf) -> None:
         """Wait for the oldest batches, for up to `seconds` each. Raises ShardKVError.
@@ -320,11 +314,8 @@ class BatchLoader:
         """
         while len(self._in_flight) > max_in_flight:
             batch, end, keys = self._in_flight[0]
-            if not batch.ended.block(seconds):
+            if not batch.wait(seconds):
                 return
-            error = batch.result()
-            if error is not None:
-                raise error
             self.keys.add(keys)
             self._done = end
             self._in_flight.popleft()

@@ -59,7 +59,6 @@ PERMITTED = {
     "load_dump": {
         "client/_sync/snapshots.py",
         "client/core/limits.py",
-        "client/core/requests.py",
         "client/internal.py",
         "shardkv_ops/admin/data/key_sample.py",
         "shardkv_ops/admin/errors.py",
@@ -69,7 +68,6 @@ PERMITTED = {
         "shardkv_ops/cli/shared/output.py",
         "shardkv_ops/cli/shared/progress.py",
         "wire/kv/entries.py",
-        "wire/kv/frames.py",
         "wire/kv/ttl.py",
         "wire/util/address.py",
         "wire/util/files.py",

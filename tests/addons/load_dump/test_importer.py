@@ -13,6 +13,7 @@ import pytest
 
 from shardkv.client import PermissionDenied, ShardClerk, Unavailable
 from shardkv.client.core.runtime.waiting import LoopCall, Wakeup
+from shardkv.client.internal import PutBatch
 from shardkv.wire.kv.frames import Limits
 from shardkv_addons.load_dump import spool
 from shardkv_addons.load_dump import transfer as load_dump
@@ -32,8 +33,9 @@ def file_of(name, keys, value="v", **fields):
 
 
 def started_batch(error=None, block=lambda seconds: True):
-    batch = LoopCall(None, None)
-    batch.ended, batch.result = double_of(Wakeup, block=block), lambda: error
+    batch = PutBatch.__new__(PutBatch)
+    batch._call = call = LoopCall(None, None)
+    call.ended, call.result = double_of(Wakeup, block=block), lambda: error
     return batch
 
 
@@ -46,13 +48,13 @@ class Target:
     def load(self, *files, after=0, needs_unique_keys=False):
         clerk = double_of(ShardClerk, limits=lambda: Limits(key_bytes=4, value_bytes=4))
         importer = Importer(lambda: nullcontext(clerk), self._progress, self.notes.append, self.samples.append)
-        with patch.object(load_dump, "start_batch", self._start_batch):
+        with patch.object(load_dump, "PutBatch", side_effect=self._start_batch, check=PutBatch.check):
             count = importer.load_files(files, after, needs_unique_keys)
         self.notes += importer.report.notes
         return count
 
-    def _start_batch(self, clerk, writes):
-        keys = [key for _, key, _ in writes]
+    def _start_batch(self, clerk, puts):
+        keys = [key for key, _, _ in puts]
         if b"down" in keys:
             return started_batch(Unavailable("no reply"))
         self.keys += keys
@@ -150,7 +152,7 @@ def load_batches(batches, after=0, end=None):
         if end is not None:
             raise end
 
-    with patch.object(load_dump, "BATCH_KEYS", 1), patch.object(load_dump, "start_batch", side_effect=batches):
+    with patch.object(load_dump, "BATCH_KEYS", 1), patch.object(load_dump, "PutBatch", side_effect=batches):
         loader = BatchLoader("it", records(), after)
         loader.load(None, counting_keys("loaded"))
     return loader.keys.count()
@@ -160,7 +162,7 @@ def test_a_load_keeps_two_batches_in_flight():
     started_at_each_wait = []
 
     def block(seconds):
-        started_at_each_wait.append(load_dump.start_batch.call_count)
+        started_at_each_wait.append(load_dump.PutBatch.call_count)
         return True
 
     assert load_batches([started_batch(block=block)] * 4) == 4

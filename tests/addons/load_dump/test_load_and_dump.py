@@ -189,16 +189,16 @@ def test_sigterm_says_how_to_resume(
     first = tmp_path / "first.csv"
     first.write_text("key,value\nfirst,1\n")
     lines = "".join(json.dumps({"key": f"k{number}", "value": "x"}) + "\n" for number in range(70)).encode()
-    start_batch = load_dump.start_batch
 
-    def start_until_signal(clerk, writes):
-        if writes[0][1] == b"k42":
-            signal.raise_signal(signal.SIGTERM)
-        return start_batch(clerk, writes)
+    class BatchUntilSignal(load_dump.PutBatch):
+        def __init__(self, clerk, puts):
+            if puts[0][0] == b"k42":
+                signal.raise_signal(signal.SIGTERM)
+            super().__init__(clerk, puts)
 
     with monkeypatch.context() as patch:
         patch.setattr(load_dump, "BATCH_KEYS", 21)
-        patch.setattr(load_dump, "start_batch", start_until_signal)
+        patch.setattr(load_dump, "PutBatch", BatchUntilSignal)
         stopped = run(shardkv_cluster, "load", str(first), "-", given=lines)
     # The second batch may still be in flight.
     resume = re.search(r"resume with `(--after (21|42) -)`", stopped.stderr)
