@@ -33,7 +33,7 @@ class Worker:
         self.app, self.connection, self.num_processes = app, connection, slots
         self.clerk = connection.transport.store.clerk
         self.requests, self.started, self.callbacks, self.stored_at_start = {}, [], {}, {}
-        self.result, self.is_green = None, False
+        self.result = None
         self.pool, self.controller = self, SimpleNamespace(autoscaler=autoscaler)
         self.dispatcher = Dispatcher(self)
         self.tasks = connection.default_channel.task_queues
@@ -134,16 +134,6 @@ def test_only_a_task_with_a_slot_is_acknowledged_and_started(app, new_worker, cl
     worker.expect("ab", waiting="c")
     worker.num_processes = 2
     worker.expect("abc")
-
-
-def test_a_pool_of_greenlets_has_as_many_slots_as_its_size(app, new_worker):
-    send(app, LATE, "abcde")
-    worker = new_worker(slots=0)
-    worker._pool = SimpleNamespace(size=2)
-    worker.is_green = True
-    worker.expect("ab", waiting="cde")
-    worker.end("a")
-    worker.expect("abc", waiting="de")
 
 
 def test_further_tasks_are_claimed_once_none_waits_in_the_worker(app, new_worker, monkeypatch):

@@ -28,7 +28,7 @@ class Worker:
             conninfo=connection,
             connection=connection,
             task_consumer=app.amqp.TaskConsumer(connection, on_message=self._receive),
-            pool=SimpleNamespace(is_green=False, num_processes=10),
+            pool=SimpleNamespace(num_processes=10),
             controller=None,
             on_task_request=None,
             timer=Mock(),

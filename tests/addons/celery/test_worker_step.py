@@ -36,7 +36,7 @@ def consumer(app, connection):
         conninfo=app.connection(),
         connection=connection,
         task_consumer=app.amqp.TaskConsumer(connection),
-        pool=SimpleNamespace(is_green=False, num_processes=1),
+        pool=SimpleNamespace(num_processes=1),
         controller=None,
         on_task_request=None,
         timer=Mock(),
