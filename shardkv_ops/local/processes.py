@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.wire.util.address import HTTP_PORT, split_address
-from shardkv.wire.util.platform import command_line
 from shardkv_ops.local.search import find_serve_processes
 from shardkv_ops.process.file_names import IDENTITY
+from shardkv_ops.process.inspection import command_line
 
 REDIS_PROXY, HTTP_PROXY = "redis", "http"  # The roles of the proxies, which are not replicas.
 
@@ -83,10 +83,10 @@ class Process:
         if not arguments:
             return arguments is not None  # A process that is exiting still has its files and its port.
         if self.started_as:
-            is_as_planned = arguments == [argument.encode() for argument in self.started_as]
+            is_as_planned = arguments == self.started_as
         else:
             own = split_address(self.address)[1] if self.role in PROXIES else self.data
-            is_as_planned = str(own).encode() in arguments
+            is_as_planned = str(own) in arguments
         return is_as_planned or any(
             each.address == self.address or each.data == self.data for each in find_serve_processes([self.pid])
         )

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from shardkv.wire.util.platform import find_processes, open_files
 from shardkv_ops.process.file_names import LOG_FILE
+from shardkv_ops.process.inspection import find_processes, open_files
 
 
 @dataclass(frozen=True)
@@ -46,11 +46,9 @@ class ServeProcess:
         return str(open_directory(self.pid, given.name) or given)
 
 
-def find_serve_processes(
-    pids: Iterable[int] | None = None, processes: Path | None = None
-) -> Iterator[ServeProcess]:
+def find_serve_processes(pids: Iterable[int] | None = None) -> Iterator[ServeProcess]:
     """The `shardkv serve` processes among `pids`, or on the whole machine, that this user may inspect."""
-    return (ServeProcess(*found) for found in find_processes("serve", pids, processes))
+    return (ServeProcess(*found) for found in find_processes("serve", pids))
 
 
 def open_directory(pid: int, name: str) -> Path | None:

@@ -87,10 +87,10 @@ def _kill_cluster(directory: Path) -> None:
 
 def _find_pids(directory: Path) -> set[int]:
     """The running processes of the manifest, and those that it does not list yet or that a test has started."""
-    from shardkv.wire.util.platform import find_processes
     from shardkv_ops.local.cluster import Cluster
     from shardkv_ops.local.errors import ClusterError
     from shardkv_ops.local.search import ServeProcess
+    from shardkv_ops.process.inspection import find_processes
     from shardkv_ops.process.secret_file import SECRET
 
     pids = set[int]()

@@ -13,6 +13,7 @@ These files are shared by servers and by the code that starts them:
 
     options.py          the configuration of a server
     child.py            runs `shardkv serve` as a child process
+    inspection.py       reads the command lines and the open files of other processes
     exit_report.py      tells a node that its replica has a corrupt log
     file_names.py       the names of the files in a data directory
     secret_file.py      reads and writes the cluster's secrets

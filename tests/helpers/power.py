@@ -35,6 +35,7 @@ class Power:
         self._kinds: dict[int, bool] = {self._inode(root): True}  # For each inode, whether it is a directory.
         for name in ("pwrite", "ftruncate", "fsync", "fdatasync", "rename", "unlink", "mkdir"):
             patch.setattr(os, name, self._watched(name, getattr(os, name)))
+        patch.setattr(os, "replace", os.rename)  # Both make the same system call.
 
     # ---- Inspecting the state
 

@@ -85,20 +85,6 @@ def test_a_machine_lock_without_abstract_sockets_excludes_others_and_leaves_no_f
 
 
 @pytest.mark.processes
-def test_psutil_and_proc_describe_a_process_alike(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def describe() -> object:
-        return platform.command_line(child.pid), list(platform.find_processes("marker", [child.pid]))
-
-    command = ["sh", "-c", "echo; read line", "marker"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"A": "b"}) as child:
-        assert child.stdout is not None and child.stdout.readline()
-        expected = describe()
-        monkeypatch.setattr(platform, "PROC", tmp_path / "none")
-        assert describe() == expected and "marker" in str(expected)
-    assert describe() == (None, [])
-
-
-@pytest.mark.processes
 @pytest.mark.parametrize("setting", ["gevent", "windows"])
 def test_every_blocking_call_and_command_completes_and_can_be_interrupted(setting: str, tmp_path: Path) -> None:
     with ThrowawayCluster() as cluster:

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from shardkv.wire.util.platform import O_BINARY, rename_over, sync_file, write_at
+from shardkv.wire.util.platform import O_BINARY, sync_file, write_at
 
 PRIVATE_MODE = 0o600
 TEMPORARY_SUFFIX = ".tmp"
@@ -38,7 +38,7 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
             yield stream
             stream.flush()
             sync_file(stream.fileno())
-        rename_over(temporary, target)
+        os.replace(temporary, target)
         sync_parent(target)
     finally:
         _remove_if_present(temporary)
@@ -94,7 +94,7 @@ def write_atomically(
         finally:
             os.close(descriptor)
         if overwrite:
-            rename_over(temporary, path)
+            os.replace(temporary, path)
         else:
             os.link(temporary, path)  # Unlike a rename, a hard link never replaces a file.
     finally:

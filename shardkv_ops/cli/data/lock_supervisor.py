@@ -24,8 +24,9 @@ from multiprocessing.connection import Connection, Pipe, wait
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
-from shardkv.wire.util.platform import adopt_orphans, boot_time, die_with_parent, is_detached, process_table
+from shardkv.wire.util.platform import adopt_orphans, boot_time, die_with_parent
 from shardkv_ops.cli.shared.output import print_line
+from shardkv_ops.process.inspection import is_detached, process_table
 
 # These signals are forwarded to the command and its descendants. Windows lacks some of them.
 FORWARDED_SIGNALS = [each for each in signal.Signals if each.name in ("SIGTERM", "SIGHUP")]
@@ -98,26 +99,26 @@ class ProcessTree:
         # While this is set, detached processes and their descendants are not members.
         self.spares_detached = False
         self.detached: set[int] = set()
-        self._members: dict[int, float] = {}  # The start time of each process, by its id.
-        self._excluded: dict[int, float] = {}
+        self._members: dict[int, object] = {}  # The identity of each process, by its id.
+        self._excluded: dict[int, object] = {}
         self._excluded, self._members = dict(self.refresh()), {}
         self._terminated: set[int] = set()
         self._has_warned = False
 
-    def refresh(self) -> dict[int, float]:
+    def refresh(self) -> dict[int, object]:
         """Return the running members, parents first. A process remains a member when its parent exits."""
-        table, children = process_table(), dict[int, list[int]]()
+        table, children = process_table([os.getpid(), *self._members]), dict[int, list[int]]()
         for pid, link in table.items():
-            if self._excluded.get(pid) != link.started:
+            if self._excluded.get(pid) != link.identity:
                 children.setdefault(link.parent, []).append(pid)
         found = [
-            pid for pid, started in self._members.items() if pid in table and table[pid].started == started
+            pid for pid, identity in self._members.items() if pid in table and table[pid].identity == identity
         ]
         found += children.get(os.getpid(), ())
         self._members = {}
         for pid in found:
             if pid not in self._members:
-                self._members[pid] = table[pid].started
+                self._members[pid] = table[pid].identity
                 found += children.get(pid, ())
         if not self.spares_detached:
             self.detached.clear()
@@ -125,7 +126,7 @@ class ProcessTree:
         for pid in self._members:
             if pid not in self.detached and (table[pid].parent in self.detached or is_detached(pid)):
                 self.detached.add(pid)
-        return {pid: started for pid, started in self._members.items() if pid not in self.detached}
+        return {pid: identity for pid, identity in self._members.items() if pid not in self.detached}
 
     def send(self, number: int) -> None:
         """Send a signal to all members."""

@@ -194,9 +194,7 @@ def _load_cluster(directory: Path) -> Cluster | None:
 
 
 def _find_foreign_controller(cluster: Cluster) -> ServeProcess | None:
-    with suppress(ModuleNotFoundError):  # Without /proc, this needs the package psutil.
-        return cluster.find_foreign_server(cluster.replicas("controller", 0))
-    return None
+    return cluster.find_foreign_server(cluster.replicas("controller", 0))
 
 
 def find_local_cluster() -> Cluster | None:

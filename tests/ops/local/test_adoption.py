@@ -10,37 +10,35 @@ from typing import Any
 import pytest
 
 from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.util.platform import find_processes
 from shardkv_ops.local.adoption import find_restarted, proxy_urls, sync_members
 from shardkv_ops.local.cluster import Cluster
 from shardkv_ops.local.processes import children
+from shardkv_ops.process.inspection import ProcessInfo
 from tests.ops.observe.statuses import overview_of
 
+LISTED: dict[int, ProcessInfo] = {}  # The fixture `cluster` puts these in place of this machine's processes.
 
-def a_process(proc: Path, pid: int, directory: Path, *arguments: str, **variables: str) -> None:
-    (proc / str(pid)).mkdir(parents=True)
-    (proc / str(pid) / "cmdline").write_bytes("\0".join(["python", "-m", "shardkv", *arguments, ""]).encode())
-    (proc / str(pid) / "cwd").symlink_to(directory)
-    (proc / str(pid) / "environ").write_text(
-        "\0".join([f"{name}={value}" for name, value in variables.items()])
-    )
+
+def a_process(pid: int, directory: Path, *arguments: str, **variables: str) -> None:
+    LISTED[pid] = ProcessInfo(pid, ("python", "-m", "shardkv", *arguments), str(directory), variables)
+
+
+def find_listed(argument: str, pids: list[int] | None) -> list[ProcessInfo]:
+    return [
+        each for pid, each in LISTED.items() if argument in each.arguments and (pids is None or pid in pids)
+    ]
 
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """One controller and a group of three, plus processes that were started by hand."""
+    LISTED.clear()
     join = ("serve", "group", "--gid", "1", "--id", "4", "--join", "127.0.0.1:9", "--data", "new")
-    a_process(tmp_path / "proc", 71, tmp_path, *join)
+    a_process(71, tmp_path, *join)
     peers = "--peers=127.0.0.1:10,127.0.0.1:11"
-    a_process(
-        tmp_path / "proc", 72, tmp_path, "serve", "group", "--gid", "2", "--id", "2", peers, "--data=/x/two"
-    )
-    a_process(tmp_path / "proc", 73, tmp_path, "get", "k")
-    (tmp_path / "proc" / "self").mkdir()
-    monkeypatch.setattr(
-        "shardkv_ops.local.search.find_processes",
-        lambda word, pids, _: find_processes(word, pids, tmp_path / "proc"),
-    )
+    a_process(72, tmp_path, "serve", "group", "--gid", "2", "--id", "2", peers, "--data=/x/two")
+    a_process(73, tmp_path, "get", "k")
+    monkeypatch.setattr("shardkv_ops.local.search.find_processes", find_listed)
     made = Cluster(tmp_path)
     made.plan(1, 1, 3, 7400)
     return made
@@ -71,12 +69,12 @@ def test_redis_proxies_of_a_cluster_are_found_however_they_were_started(
     cluster.directory = tmp_path / "data"
     cluster.directory.mkdir()
     cluster.save()
-    proc, controller = tmp_path / "proc", cluster.addresses("controller", 0)[0]
-    a_process(proc, 81, Path("/"), *cluster.command(cluster.processes[-1])[3:])
-    a_process(proc, 82, Path("/"), "serve", "redis", "--host", "::1", SHARDKV_CONTROLLERS=f"a:1, {controller}")
-    a_process(proc, 83, tmp_path, "serve", "redis", "--port=6390", "--tls-cert", "c.pem")
-    a_process(proc, 84, Path("/"), "serve", "redis", "--controllers", "b:1")
-    a_process(proc, 85, Path("/"), "serve", "redis")
+    controller = cluster.addresses("controller", 0)[0]
+    a_process(81, Path("/"), *cluster.command(cluster.processes[-1])[3:])
+    a_process(82, Path("/"), "serve", "redis", "--host", "::1", SHARDKV_CONTROLLERS=f"a:1, {controller}")
+    a_process(83, tmp_path, "serve", "redis", "--port=6390", "--tls-cert", "c.pem")
+    a_process(84, Path("/"), "serve", "redis", "--controllers", "b:1")
+    a_process(85, Path("/"), "serve", "redis")
     assert proxy_urls("redis", [controller]) == [
         "redis://127.0.0.1:6380/0",
         "redis://[::1]:6379/0",
@@ -90,7 +88,7 @@ def test_a_replica_that_was_started_again_by_hand_is_the_one_of_the_plan(
     """Otherwise `down` would not stop that process, and the next `up` would find its port in use."""
     replica = cluster.members[2]
     command = cluster.command(replica)[3:]
-    a_process(tmp_path / "proc", 81, tmp_path, *command)
+    a_process(81, tmp_path, *command)
     find_restarted(cluster)
     assert [process.pid for process in cluster.members] == [0, 0, 81, 0]
 
@@ -100,7 +98,7 @@ def test_a_replica_that_listens_at_its_address_is_found_whatever_join_says(
 ) -> None:
     replica = cluster.members[2]
     typed = ("--join", "127.0.0.1:7401", "--listen", replica.address, "--data", replica.data)
-    a_process(tmp_path / "proc", 81, tmp_path, "serve", "group", "--gid", "1", "--id", "2", *typed)
+    a_process(81, tmp_path, "serve", "group", "--gid", "1", "--id", "2", *typed)
     find_restarted(cluster)
     assert [process.pid for process in cluster.members] == [0, 0, 81, 0]
 
@@ -116,7 +114,7 @@ def test_a_replica_is_found_under_another_spelling_of_its_directory(
     command[place] = str(Path(replica.data).relative_to(tmp_path))
     typed = subprocess.Popen(["sleep", "60"], cwd=tmp_path)
     try:
-        a_process(tmp_path / "proc", typed.pid, tmp_path, *command)
+        a_process(typed.pid, tmp_path, *command)
         find_restarted(cluster)
         assert replica.pid == typed.pid and replica.running
     finally:

@@ -15,7 +15,6 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.testing import SHARDKV
-from shardkv.wire.util.platform import command_line
 from shardkv_ops.cli.main import main
 from shardkv_ops.cli.shared import options
 from shardkv_ops.local.cluster import Cluster
@@ -23,6 +22,7 @@ from shardkv_ops.local.ports import free_port_base
 from shardkv_ops.local.processes import Process
 from shardkv_ops.local.search import ServeProcess
 from shardkv_ops.process.child import portable_environment
+from shardkv_ops.process.inspection import command_line
 from tests.check.sources import ROOT
 
 SMALL = ("--groups", "1", "--replicas", "1", "--controllers", "1")
@@ -220,7 +220,7 @@ def test_a_running_cluster_moves_with_its_project_and_a_copy_takes_the_old_place
     old.mkdir()
     run(old, "up", "--detach", *SMALL, "--port", "0")
     for process in Cluster.load(old / "data").processes:
-        assert process.data.encode() in command_line(process.pid), "scripts find a process by its directory"
+        assert process.data in command_line(process.pid), "scripts find a process by its directory"
         assert "is given 2 times" not in Path(process.data, "log").read_text()
     old.rename(new)
     shutil.copytree(new, old)

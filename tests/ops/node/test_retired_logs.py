@@ -112,7 +112,7 @@ def crash_at(patch, step):
 
         return call
 
-    for name in ("unlink", "rmdir", "rename", "utime", "pwrite"):
+    for name in ("unlink", "rmdir", "rename", "replace", "utime", "pwrite"):
         patch.setattr(os, name, failing(getattr(os, name)))
 
 

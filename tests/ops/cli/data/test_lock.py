@@ -14,8 +14,8 @@ import pytest
 
 from shardkv import ShardClerk
 from shardkv.testing import ClusterFailed, ThrowawayCluster
-from shardkv.wire.util.platform import process_table
 from shardkv_ops.cli.data import lock_supervisor
+from shardkv_ops.process.inspection import process_table
 
 
 def start(cluster: ThrowawayCluster, *arguments: str, **more: Any) -> subprocess.Popen[str]:
@@ -131,7 +131,7 @@ def test_the_whole_tree_has_ended_before_the_lock_passes(
         stubborn = int(process.stdout.readline())
         process.send_signal(number)
         with shardkv_clerk.lock("nightly"):
-            running = process_table()
+            running = process_table([stubborn])
             process.send_signal(signal.SIGCONT)
         assert stubborn not in running
         output, reason = process.communicate(timeout=60)  # This also waits for `sleep`, which has the pipes.
@@ -161,7 +161,7 @@ def test_descendants_end_with_the_command(shardkv_cluster: ThrowawayCluster, end
         else:
             process.stdin.close()
         assert process.wait(60) == (128 + signal.SIGTERM if "sleep" in ending else 4)
-        assert descendant not in process_table()
+        assert descendant not in process_table([descendant])
         assert ("--keep-daemons" in process.stderr.read()) == ("sleep" not in ending)
 
 
@@ -185,7 +185,7 @@ def test_daemons_may_be_kept_after_a_normal_exit(
         else:
             process.stdin.close()
         assert process.wait(60) == 0
-        assert (daemon in process_table()) != is_terminated
+        assert (daemon in process_table([daemon])) != is_terminated
         if not is_terminated:
             os.kill(daemon, signal.SIGKILL)
 
@@ -214,7 +214,7 @@ def test_detached_processes_survive_only_a_normal_exit(
             process.stdin.close()
             leftovers.add(int(process.stdout.readline()))
         assert process.wait(60) == (1 if ending == "lost lock" else 3)
-        survivors = (daemons | leftovers) & process_table().keys()
+        survivors = (daemons | leftovers) & process_table(daemons | leftovers).keys()
         for pid in survivors:
             os.kill(pid, signal.SIGKILL)
         assert survivors == (daemons if ending == "exit" else set())

@@ -1,0 +1,49 @@
+"""Other processes are recognized, also while they exit, and after a step of the clock."""
+
+import os
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from shardkv_ops.process.inspection import ProcessInfo, command_line, find_processes, process_table
+
+
+@pytest.mark.processes
+def test_a_process_is_described_until_it_has_ended(tmp_path):
+    command = ["sh", "-c", "echo; read line", "marker", "a b"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tmp_path, env={"A": "b"}, **pipes) as child:
+        assert child.stdout.readline()
+        expected = ProcessInfo(child.pid, tuple(command), str(tmp_path), {"A": "b"})
+        assert command_line(child.pid) == command
+        assert expected in find_processes("marker", None) and not list(find_processes("mark", [child.pid]))
+        assert process_table([os.getpid()])[child.pid].parent == os.getpid()
+    assert command_line(child.pid) is None and not list(find_processes("marker", [child.pid]))
+    assert child.pid not in process_table([os.getpid()])
+
+
+@pytest.mark.parametrize(("pid", "arguments"), [(2, None), (40, None), (1, []), (41, [])])
+def test_a_process_without_arguments_is_exiting_unless_it_is_a_kernel_thread(pid, arguments, monkeypatch):
+    """After a reboot, a kernel thread may have the id of a server."""
+    table = {1: ("init", 0), 2: ("kthreadd", 0), 40: ("kworker/0:1", 2), 41: ("python", 1)}
+
+    def process(pid):
+        name, parent = table[pid]
+        return SimpleNamespace(pid=pid, cmdline=list, name=lambda: name, ppid=lambda: parent)
+
+    monkeypatch.setattr(psutil, "Process", process)
+    assert command_line(pid) == arguments
+
+
+@pytest.mark.versions
+@pytest.mark.skipif(sys.platform != "linux", reason="the test imitates Linux's time of the boot")
+def test_a_process_keeps_its_identity_after_a_step_of_the_clock(monkeypatch):
+    before = process_table([os.getpid()])[os.getpid()].identity
+    created_at = before.create_time()
+    stepped = psutil.boot_time() + 3600
+    monkeypatch.setattr("psutil._pslinux.boot_time", lambda: stepped)
+    after = process_table([os.getpid()])[os.getpid()].identity
+    assert after == before and after.create_time() > created_at
