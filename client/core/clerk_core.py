@@ -3,7 +3,7 @@
 `submit` passes an operation to three parts, which all run on one event loop:
 
     `OperationTable`    keeps it until it ends, and orders it behind the earlier writes to its key
-    `Dispatcher`        routes it to the batcher that sends it, and does so again after each failed attempt
+    `OperationRouter`   routes it to the batcher that sends it, and does so again after each failed attempt
     `DeadlineSweeper`   times it out
 
 A call that must wait for a write whose own call has ended is first held by `InDoubtWrites`.
@@ -42,7 +42,7 @@ from shardkv.client.core.operations import (
 from shardkv.client.core.runtime import forks
 from shardkv.client.core.runtime.restarting import RestartingTask
 from shardkv.client.core.transport.direct import DirectPath
-from shardkv.client.core.transport.dispatcher import Dispatcher
+from shardkv.client.core.transport.operation_router import OperationRouter
 from shardkv.client.core.transport.overflow import Overflow
 from shardkv.client.core.transport.router import Router
 from shardkv.client.errors import (
@@ -97,7 +97,9 @@ class ClerkCore:
         self._router.on_prune = self._prune
         self.limits = LimitLearner(dialer, self._shard_map)
         clerk_id = self._clerk_id = rng.randbytes(16)
-        self.operations = OperationTable(clerk_id, self.loop.time, lambda *each: self.dispatcher.reroute(*each))
+        self.operations = OperationTable(
+            clerk_id, self.loop.time, lambda *each: self.operation_router.reroute(*each)
+        )
         self.in_doubt = InDoubtWrites(self.operations)
         self.clocks = GroupClocks(self.loop.time)
         self._overflow = Overflow(
@@ -109,7 +111,7 @@ class ClerkCore:
             dialer.start_call, self._router, rng, self._wait_for_map, self.operations.last_writes
         )
         self._coordinator = Coordinator(self, self._router, rng)
-        self.dispatcher = Dispatcher(
+        self.operation_router = OperationRouter(
             self.operations,
             self._router,
             self.clocks,
@@ -120,9 +122,15 @@ class ClerkCore:
             rng,
             after_callers or self.loop.call_soon,
         )
-        self._router.on_found = self.dispatcher.reroute_queued
+        self._router.on_found = self.operation_router.reroute_queued
         self.deadlines = DeadlineSweeper(
-            self.operations, self._router, self.dispatcher, self._controller, dialer, rng, self._before_sweep
+            self.operations,
+            self._router,
+            self.operation_router,
+            self._controller,
+            dialer,
+            rng,
+            self._before_sweep,
         )
         self._background: dict[asyncio.Future[None], None] = {}  # An ordered set, so that simulations repeat.
         self._loading: asyncio.Future[None] | None = None
@@ -167,7 +175,7 @@ class ClerkCore:
                 operation.link(operations.last_writes)
             self.load_map()
         else:
-            self.dispatcher.route(operation, traffic_class)
+            self.operation_router.route(operation, traffic_class)
 
     def _hold_behind_in_doubt_writes(self, operation: Operation) -> bool:
         """Take a new write or barrier unless it can be routed now, and return whether it was taken."""
@@ -238,7 +246,7 @@ class ClerkCore:
 
     def answered_by_group(self) -> dict[Gid, int]:
         """Return how many operations each group has served. This is thread-safe."""
-        counts = self.dispatcher.answered_by_group()
+        counts = self.operation_router.answered_by_group()
         for gid, completed in list(self.direct.completed.items()) if self.direct is not None else ():
             counts[gid] = counts.get(gid, 0) + completed
         return counts
@@ -306,7 +314,7 @@ class ClerkCore:
                     operation.outcome_handle() if isinstance(operation, TransactionOperation) else None
                 )
             self.operations.fail(operation, error)
-        self.dispatcher.close()
+        self.operation_router.close()
         await cancel_and_wait(*self._background)
         await self._router.close()
         await self._dialer.close()
@@ -329,7 +337,7 @@ class ClerkCore:
         if self._is_giving_up and self._router.config is not None:
             self.operations.add(transaction, WRITE_TRAFFIC)
             self.deadlines.start()
-            self.dispatcher.route(transaction, WRITE_TRAFFIC)
+            self.operation_router.route(transaction, WRITE_TRAFFIC)
         else:
             self.submit(transaction, WRITE_TRAFFIC)
 
@@ -342,9 +350,9 @@ class ClerkCore:
         if operation.deadline < self.deadlines.next_part_deadline or self.deadlines.timer is None:
             self.deadlines.start(part_deadline=operation.deadline)
         shard, gid = self._router.lookup(operation.key)  # Hot path: runs twice per participant.
-        batcher = self.dispatcher.batchers.get((gid, traffic_class))
-        if batcher is None or operation.lane_bits or self.dispatcher.lanes.has_learned:
-            self.dispatcher.route(operation, traffic_class)
+        batcher = self.operation_router.batchers.get((gid, traffic_class))
+        if batcher is None or operation.lane_bits or self.operation_router.lanes.has_learned:
+            self.operation_router.route(operation, traffic_class)
         else:
             operation.shard = shard.id
             batcher.enqueue(operation)
@@ -395,14 +403,14 @@ class ClerkCore:
         self._overflow.forget_counts()
         released = self.in_doubt.release()
         if self._router.config is not None:  # Otherwise they are routed once the map is loaded.
-            self.dispatcher.route_all(released)
+            self.operation_router.route_all(released)
 
     def _prune(self, config: Config) -> None:
         """Drop what the clerk keeps for shards and groups that no longer exist."""
         self.operations.retain_sessions(config.by_id)
         if self.direct is not None:
             self.direct.retain_sessions(config.by_id)
-        self.dispatcher.drop_former_groups()
+        self.operation_router.drop_former_groups()
 
     # ---- Loading the shard map
 
@@ -464,6 +472,6 @@ class ClerkCore:
                 return
         self.clocks.observe(CONTROLLER, self._controller.clock_ms)
         self._dialer.cluster = self._controller.cluster
-        self.dispatcher.route_all(
+        self.operation_router.route_all(
             [each for each in self.operations.outstanding if each not in self.in_doubt.held]
         )

@@ -16,7 +16,7 @@ from shardkv.client.core.operations import (
     WaitCause,
 )
 from shardkv.client.core.requests import quoted
-from shardkv.client.core.transport.dispatcher import Dispatcher
+from shardkv.client.core.transport.operation_router import OperationRouter
 from shardkv.client.core.transport.router import Router
 from shardkv.client.core.transport.slow_calls import SlowCallMonitor
 from shardkv.client.errors import (
@@ -67,13 +67,13 @@ class DeadlineSweeper:
         self,
         operations: OperationTable,
         router: Router,
-        dispatcher: Dispatcher,
+        operation_router: OperationRouter,
         controller: ControllerClient,
         dialer: Dialer,
         rng: Random,
         before_sweep: Callable[[], None],
     ) -> None:
-        self._operations, self._router, self._dispatcher = operations, router, dispatcher
+        self._operations, self._router, self._operation_router = operations, router, operation_router
         self._controller, self._rng, self._before_sweep = controller, rng, before_sweep
         self._withdraw_at = dialer.withdraw_unsent
         self._loop = asyncio.get_running_loop()
@@ -95,7 +95,7 @@ class DeadlineSweeper:
         """Sweep after that time, or never if it is `inf`."""
         now = self._loop.time()
         self.timer = self._loop.call_later(seconds, self._sweep) if seconds < inf else None
-        self._dispatcher.pauses.expect_timer(now + seconds, now)
+        self._operation_router.pauses.expect_timer(now + seconds, now)
 
     def _sweep(self) -> None:
         """End the operations whose deadline has passed or whose caller was cancelled."""
@@ -113,7 +113,7 @@ class DeadlineSweeper:
             if waiter is None or (operation.deadline > now and not waiter.done()):
                 continue
             if type(operation) is LoadWrite and not waiter.done():
-                self._dispatcher.extend_deadline(operation)
+                self._operation_router.extend_deadline(operation)
                 if operation.deadline > now:
                     continue
             self.withdraw_and_time_out(operation, unblocked)
@@ -124,8 +124,8 @@ class DeadlineSweeper:
                 if traffic_class == PARTICIPANT_TRAFFIC
             ]
             self.next_part_deadline = min(deadlines, default=inf)
-        self._dispatcher.route_all(unblocked)
-        self._dispatcher.report_overdue_replies(now)
+        self._operation_router.route_all(unblocked)
+        self._operation_router.report_overdue_replies(now)
         seconds = SWEEP_SECONDS * (1 + len(outstanding) // SWEEP_OPERATIONS)
         self._schedule(seconds if outstanding else inf)
         self._slow_calls.on_sweep(now)
@@ -134,7 +134,7 @@ class DeadlineSweeper:
         """Time out an operation that no batcher has. A write that was sent continues as an abandon request."""
         unblocked: list[Operation] = []
         self._time_out(operation, unblocked)
-        self._dispatcher.route_all([operation, *unblocked])
+        self._operation_router.route_all([operation, *unblocked])
 
     def withdraw_and_time_out(self, operation: Operation, unblocked: list[Operation]) -> None:
         waiter = operation.waiter
@@ -202,7 +202,7 @@ class DeadlineSweeper:
             operation = operation.unfinished_predecessor() or operation
         shard, gid = self._router.locate(operation.key)
         cause = operation.cause
-        batcher = self._dispatcher.batcher_for(operation)
+        batcher = self._operation_router.batcher_for(operation)
         # The last reason is outdated if the leader has served other operations since.
         is_outdated = cause is WaitCause.NO_LEADER and batcher is not None and bool(batcher.steady_leader())
         reason = "" if is_outdated else str(operation.reason).strip()

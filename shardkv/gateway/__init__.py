@@ -5,7 +5,7 @@ Begin with `service.py`, the service `KV`. A call passes these files in order:
     server.py            a pool of grpcio servers, to which the main port passes its gRPC connections
     interceptor.py       admits the call, within the limits of `open_calls.py` and `parking.py`
     service.py           turns the request into operations; `batch.py` does so for those on single keys
-    dispatch.py          executes them at this replica, or has them forwarded, and retries them
+    executor.py          executes them at this replica, or has them forwarded, and retries them
     retry_pacing.py      spaces those retries while many calls wait
     forwarding.py        sends them to another replica, as a clerk would; `bulk_frames.py` has the large ones
     errors.py            turns a failure into a status code, a message and trailing metadata

@@ -36,8 +36,8 @@ from shardkv.client.errors import (
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.watches.api import AsyncWatch
 from shardkv.client.watches.manager import Change, Reset, Synced
-from shardkv.gateway.dispatch import WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.executor import WriteIdentity
 from shardkv.gateway.forwarding import Forwarder
 from shardkv.gateway.idempotent import transact
 from shardkv.gateway.local_dialer import CertificateLogin

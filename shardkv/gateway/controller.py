@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from shardkv.gateway.dispatch import FINAL_CODES, OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
+from shardkv.gateway.executor import FINAL_CODES, OPTIONS
 from shardkv.gateway.issue_time import send_with_issue_time
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.raft.errors import Busy, NotLeader, OutOfSpace, RaftError

@@ -10,8 +10,8 @@ from typing import Any, Protocol
 
 import grpc
 
-from shardkv.gateway.dispatch import OPTIONS
 from shardkv.gateway.errors import CallFailed
+from shardkv.gateway.executor import OPTIONS
 from shardkv.gateway.health import CONTROLLER
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import BACKOFF_SECONDS

@@ -10,8 +10,8 @@ from random import Random
 from typing import Any
 
 from shardkv.gateway.controller import prepare_admin
-from shardkv.gateway.dispatch import OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.executor import OPTIONS
 from shardkv.gateway.issue_time import send_with_issue_time
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.shardctrler import shardctrler_pb2 as pb

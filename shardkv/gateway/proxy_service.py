@@ -22,8 +22,8 @@ from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError
 from shardkv.client.internal import ClerkInternals, SharingClerk
 from shardkv.client.watches.api import AsyncWatch, meter_watch
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
-from shardkv.gateway.dispatch import OPTIONS, Call, KeyOperation
 from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.executor import OPTIONS, Call, KeyOperation
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
 from shardkv.gateway.principal import PRINCIPAL
@@ -90,7 +90,7 @@ class ProxyService(KVService):
         super().__init__(None, gateway)
         self._clerk = clerk
 
-    # The dispatcher sends a frame for each call. The most common calls go through the clerk instead, which puts
+    # The executor sends a frame for each call. The most common calls go through the clerk instead, which puts
     # those of all connections into one frame. It numbers writes itself, so it cannot send one with an identity.
 
     async def read_one(self, context: Any, operation: KeyOperation, is_stale: bool = False) -> KeyOperation:
@@ -108,7 +108,7 @@ class ProxyService(KVService):
             return False
         if write.kind in (PUT, DELETE):
             return True
-        # A large write gains nothing from a shared frame. For an invalid one, the dispatcher has gRPC's error.
+        # A large write gains nothing from a shared frame. For an invalid one, the executor has gRPC's error.
         limits = self._clerk.limits
         return (
             write.kind in KINDS_WITH_TTL_OR_CONDITION

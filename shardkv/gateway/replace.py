@@ -10,8 +10,8 @@ from random import Random
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.gateway.dispatch import OPTIONS, KeyOperation
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
+from shardkv.gateway.executor import OPTIONS, KeyOperation
 from shardkv.gateway.service import KVService
 from shardkv.gateway.transactions import MAX_ATTEMPTS
 from shardkv.wire.kv.frames import DELETE, IF_VERSION, Status

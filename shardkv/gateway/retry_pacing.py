@@ -22,7 +22,7 @@ class Obstacle(NamedTuple):
 
 
 class RetryPacer:
-    """The calls of one dispatcher that sleep before their next attempts."""
+    """The calls of one executor that sleep before their next attempts."""
 
     def __init__(self, bounds: backoff.BackoffBounds, outage_seconds: float) -> None:
         """`bounds` are those of a lone call. In an outage, the backoff begins at `outage_seconds`, within its

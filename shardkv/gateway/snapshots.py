@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.ranges.listing import ListPager
 from shardkv.client.snapshots.handle import SnapshotHandle, ranges_of_bounds
-from shardkv.gateway.dispatch import OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.executor import OPTIONS
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import RANGE, RANGE_BACK
 from shardkv.wire.util.read_meter import report_read_bytes

@@ -8,13 +8,13 @@ keys that this package writes. A task passes these files in order:
     publications.py     adds the task to its queue at most once, within the time of `retry_policy.py`
     queues.py           claims it in a worker's background thread, within the limit of `prefetch.py`
     inbox.py            passes it to the worker's event loop
-    dispatcher.py       holds it until the pool can start it at once
+    task_starter.py     holds it until the pool can start it at once
     starts.py           makes the writes that must precede the start; `attempts.py` counts the attempts
     start_records.py    keeps a record of a running task that has no job, so that it cannot vanish
     backend.py          stores the result, for which the caller waits in `waiting.py`
     settlements.py      finishes or retries the task's job, in the batches of `outbox.py`
 
-`worker.py` is the step that adds the dispatcher to a worker. The other features of Celery have a file each:
+`worker.py` is the step that adds the task starter to a worker. The other features of Celery have a file each:
 
     chords.py           the barrier of a chord
     broadcasts.py       remote control, events and fanout exchanges

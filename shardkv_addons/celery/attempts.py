@@ -7,7 +7,7 @@ says little about any one of them. Therefore a worker keeps its own count of a j
 - A later delivery counts only if the task starts. Just before that, the worker writes the number of failures
   that the job will have if the worker dies. A release restores the earlier number.
 - If the worker dies during a last attempt that has shared it with another task, that one may be the cause. So
-  the task gets one extra attempt, which runs alone in its worker (`dispatcher.py`). A rejection, or the death
+  the task gets one extra attempt, which runs alone in its worker (`task_starter.py`). A rejection, or the death
   of a child process, is the task's own failure, and earns no extra attempt.
 
 So with 5 as `max_attempts`, a job with 5 failures runs alone, and one with 6 is buried. With 1, even the first

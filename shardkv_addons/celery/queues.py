@@ -15,7 +15,7 @@ A message passes through three threads:
                       outcome into the outbox (`outbox.py`).
     the outbox's      `_send` reports the outcomes to the cluster (`settlements.py`).
 
-In a worker, a task also passes through the dispatcher (`dispatcher.py`) between `_deliver` and `settle`.
+In a worker, a task also passes through `task_starter.py` between `_deliver` and `settle`.
 """
 
 import logging
@@ -193,7 +193,7 @@ class TaskQueues:
             except ShardKVError as error:
                 log.warning("the tasks of queue %r return only when their claims expire: %s", name, error)
 
-    # ---- For a worker's dispatcher
+    # ---- For a worker's task starter
 
     def count_attempts_by_starts(self) -> None:
         """Let `attempts.py` decide about burials instead of the queues. Call this before `consume`."""
@@ -341,7 +341,7 @@ class TaskQueues:
     # ---- The thread that drains the connection's events
 
     def _leave_inbox(self, consumer: Consumer, envelope: Envelope, revoked: set[str]) -> None:
-        """Deliver a message. It counts as backlog until the dispatcher has it, so that there is no gap."""
+        """Deliver a message. It counts as backlog until the task starter has it, so that there is no gap."""
         tag = envelope["properties"]["delivery_tag"]
         try:
             self._deliver(consumer, envelope, revoked)

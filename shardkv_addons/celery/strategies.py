@@ -1,7 +1,7 @@
 """Records the starts of tasks that have their own `Strategy`, as those of celery-batches do.
 
-Such a strategy may pass its requests to the pool itself, at any time and in any form, so the dispatcher
-(`dispatcher.py`) cannot see them start. Therefore the delivery to the strategy counts as the start, and waits
+Such a strategy may pass its requests to the pool itself, at any time and in any form, so the task starter
+(`task_starter.py`) cannot see them start. Therefore the delivery to the strategy counts as the start, and waits
 for the writes that precede one (`starts.py`). The strategy's acknowledgement counts as the task's end.
 
 A strategy may run many tasks in one call. So that one of them cannot bury the others, the strategies of a

@@ -9,14 +9,14 @@ from celery.exceptions import ImproperlyConfigured
 
 from shardkv_addons.celery import internals
 from shardkv_addons.celery.burials import Burials
-from shardkv_addons.celery.dispatcher import Dispatcher
 from shardkv_addons.celery.start_records import StartRecords
 from shardkv_addons.celery.strategies import OwnStrategies
+from shardkv_addons.celery.task_starter import TaskStarter
 from shardkv_addons.celery.transport import Transport
 
 # A buried task fails within this share of `claim_ttl`.
 BURIAL_CHECK_SHARE = 1 / 3
-# Within this time, a worker notices what no callback reports (`Dispatcher.audit`, `OwnStrategies.wake`).
+# Within this time, a worker notices what no callback reports (`TaskStarter.audit`, `OwnStrategies.wake`).
 DISPATCH_CHECK_SECONDS = 0.5
 
 log = logging.getLogger("shardkv.celery.worker")
@@ -40,7 +40,7 @@ def check_step(sender: Any, **_: Any) -> None:
 
 
 class WorkerStep(bootsteps.StartStopStep):
-    """Installs the dispatcher, sends heartbeats, fails buried tasks, and hides the token from `inspect stats`.
+    """Installs `TaskStarter`, sends heartbeats, fails buried tasks, and hides the token from `inspect stats`.
 
     Each method gets the worker's consumer.
     """
@@ -57,23 +57,23 @@ class WorkerStep(bootsteps.StartStopStep):
                 f"the setting event_exchange is {event_exchange!r}, which shardkv must know too: set "
                 "event_exchange in broker_transport_options to the same name"
             )
-        self._dispatcher = Dispatcher(consumer)
+        self._starter = TaskStarter(consumer)
         self._dispatch_check: Any = None
         self._records: StartRecords | None = None
         self._has_shut_down = threading.Event()
-        internals.route_requests(consumer, self._dispatcher.submit)
+        internals.route_requests(consumer, self._starter.submit)
 
     def start(self, consumer: Any) -> None:
         self._stopped = threading.Event()  # The thread of an earlier start keeps the old event.
         transport = consumer.connection.transport
         tasks = consumer.task_consumer.channel.task_queues
         tasks.records = self._records = self._records or self._begin_heartbeats(transport)
-        self._dispatcher.connect(tasks)
+        self._starter.connect(tasks)
         strategies = OwnStrategies(consumer.task_consumer.channel, consumer.app)
         tasks.defer = strategies.defer
 
         def check_waiting_tasks() -> None:
-            tasks.call_soon(self._dispatcher.audit)
+            tasks.call_soon(self._starter.audit)
             strategies.wake()
 
         self._dispatch_check = consumer.timer.call_repeatedly(DISPATCH_CHECK_SECONDS, check_waiting_tasks)
@@ -96,7 +96,7 @@ class WorkerStep(bootsteps.StartStopStep):
 
     def stop(self, consumer: Any) -> None:
         self._stopped.set()
-        self._dispatcher.stop()
+        self._starter.stop()
         if self._dispatch_check is not None:
             self._dispatch_check.cancel()
 

@@ -44,7 +44,7 @@ def deadline_exceeded(text: str) -> CallFailed:
 
 
 def _code_of(error: CallFailed) -> StatusCode:
-    # The dispatcher takes every busy reply of another replica for overload, because a replica has charged its
+    # The executor takes every busy reply of another replica for overload, because a replica has charged its
     # caller's quota before it forwards. A proxy learns of quotas only from these replies.
     return StatusCode.RESOURCE_EXHAUSTED if error.code is ErrorCode.BUSY else error.status
 

@@ -85,13 +85,13 @@ async def test_a_transaction_may_have_keys_in_very_many_shards(world: World, *, 
 async def test_the_end_of_a_transaction_shares_its_frames_with_the_callers_next(world: World) -> None:
     """So a single caller waits for one entry of each group's log, and not for two."""
     clerk, sent = world.clerk(), list[str]()
-    ask = clerk._core.dispatcher._send_request
+    ask = clerk._core.operation_router._send_request
 
     def note(address: str, method: str, *rest: Any) -> None:
         sent.append(method)
         ask(address, method, *rest)
 
-    clerk._core.dispatcher._send_request = note
+    clerk._core.operation_router._send_request = note
     for number in range(11):
         if number == 1:
             sent.clear()  # By now the clerk has found the leaders.

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.batch import MAX_OPERATIONS, _identity_of_writes
-from shardkv.gateway.dispatch import WriteIdentity
+from shardkv.gateway.executor import WriteIdentity
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.writes import admission

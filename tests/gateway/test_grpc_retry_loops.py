@@ -1,4 +1,4 @@
-"""The clerk and the gRPC dispatcher each have a retry loop. Both get every reply that a group can give."""
+"""The clerk and the gRPC executor each have a retry loop. Both get every reply that a group can give."""
 
 from random import Random
 from types import SimpleNamespace
@@ -7,8 +7,8 @@ import pytest
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import OutcomeUnknown, ShardKVError
-from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation, WriteIdentity
 from shardkv.gateway.errors import ErrorCode
+from shardkv.gateway.executor import Call, CallExecutor, KeyOperation, WriteIdentity
 from shardkv.gateway.forwarding import Forwarder
 from shardkv.gateway.principal import Principal
 from shardkv.wire.calls import Code, ok_reply, reject
@@ -57,8 +57,8 @@ CODES = {
     Code.OUT_OF_SPACE: FAILED,
     Code.DENIED: FAILED,
 }
-# The statuses at which the dispatcher differs.
-DISPATCHER_STATUSES = {
+# The statuses at which the executor differs.
+EXECUTOR_STATUSES = {
     Status.SCATTERED: FAILED,  # `gateway/transactions.py` continues with two-phase commit.
     Status.ABANDONED: FAILED,  # A clerk takes a new number, but here the number belongs to the caller.
 }
@@ -90,14 +90,14 @@ async def by_clerk(group: ScriptedGroup) -> str:
         return group.outcome_of_success()
 
 
-async def by_dispatcher(group: ScriptedGroup, identity: WriteIdentity | None = None) -> str:
-    """The dispatcher runs at a replica of another group."""
+async def by_executor(group: ScriptedGroup, identity: WriteIdentity | None = None) -> str:
+    """The executor runs at a replica of another group."""
     machine = SimpleNamespace(gid=9, served_descriptor=lambda key: None)
     replica = replica_double()
     server = SimpleNamespace(machine=machine, replica=replica, now_ms=lambda: NOW_MS)
     forwarder, put = Forwarder(["c:1"], lambda _: group, Random(0)), KeyOperation(PUT, b"k", b"v")
-    dispatcher = Dispatcher(server, forwarder, Limits(), Random(0), lambda: True)
-    await dispatcher.write(Call.begin(Principal(), 10), [put], identity)
+    executor = CallExecutor(server, forwarder, Limits(), Random(0), lambda: True)
+    await executor.write(Call.begin(Principal(), 10), [put], identity)
     await forwarder.close()
     if put.error is None:
         return group.outcome_of_success()
@@ -109,7 +109,7 @@ def with_status(status: int) -> bytes:
 
 
 def outcomes(*replies: bytes) -> tuple[str, str]:
-    return run(by_clerk(ScriptedGroup([*replies]))), run(by_dispatcher(ScriptedGroup([*replies])))
+    return run(by_clerk(ScriptedGroup([*replies]))), run(by_executor(ScriptedGroup([*replies])))
 
 
 def test_the_expected_outcomes_cover_every_status_and_code() -> None:
@@ -119,7 +119,7 @@ def test_the_expected_outcomes_cover_every_status_and_code() -> None:
 @pytest.mark.parametrize("status", STATUSES)
 def test_both_loops_treat_a_status_alike(status: int) -> None:
     expected = STATUSES[status]
-    assert outcomes(with_status(status)) == (expected, DISPATCHER_STATUSES.get(status, expected))
+    assert outcomes(with_status(status)) == (expected, EXECUTOR_STATUSES.get(status, expected))
 
 
 @pytest.mark.parametrize("code", CODES)
@@ -142,5 +142,5 @@ def test_a_later_attempt_that_was_not_applied_does_not_clear_the_doubt_about_an_
 def test_an_expired_write_is_not_issued_again_if_its_caller_has_set_its_time() -> None:
     """The group may have forgotten an earlier call, so a newer time could apply the write twice."""
     group = ScriptedGroup([with_status(Status.SESSION_EXPIRED)])
-    assert run(by_dispatcher(group, WriteIdentity(b"s" * 16, 1, issued_ms=1))) == FAILED
+    assert run(by_executor(group, WriteIdentity(b"s" * 16, 1, issued_ms=1))) == FAILED
     assert group.writes == 1

@@ -11,7 +11,7 @@ from shardkv.client.internal import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS
-from shardkv.gateway.dispatch import OPTIONS as DISPATCH_OPTIONS
+from shardkv.gateway.executor import OPTIONS as DISPATCH_OPTIONS
 from shardkv.gateway.open_calls import LIMITS as CALL_LIMITS
 from shardkv.gateway.transactions import MAX_READ_BYTES
 from shardkv.server.snapshots.options import SnapshotOptions

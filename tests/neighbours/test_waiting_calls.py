@@ -6,7 +6,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway import open_calls
-from shardkv.gateway.dispatch import STALE_READ, Call, KeyOperation, WriteIdentity, _Execution
+from shardkv.gateway.executor import STALE_READ, Call, KeyOperation, WriteIdentity, _Execution
 from shardkv.gateway.open_calls import LIMITS
 from shardkv.gateway.principal import Principal
 from shardkv.wire.calls import Code, reject
@@ -55,7 +55,7 @@ async def test_waiting_calls_share_their_retries_and_all_follow_the_first_succes
     assert 150 < outage.attempts < 300
     outage.end()
     await asyncio.wait_for(asyncio.gather(*calls), recovery_seconds)
-    assert not outage.way.service._dispatcher.pacer._sleepers
+    assert not outage.way.service._executor.pacer._sleepers
 
 
 @in_virtual_time
@@ -153,8 +153,8 @@ async def test_healthy_calls_pass_while_40_calls_a_second_go_to_a_dead_group_for
 
 @in_virtual_time
 async def test_a_call_that_makes_progress_yields_between_its_rounds_and_outlasts_a_partition():
-    dispatcher = Grpc(await make_world()).service._dispatcher
-    execution = _Execution(dispatcher, Call.begin(Principal(), 10), STALE_READ, WriteIdentity(b"", 0))
+    executor = Grpc(await make_world()).service._executor
+    execution = _Execution(executor, Call.begin(Principal(), 10), STALE_READ, WriteIdentity(b"", 0))
     events = []
 
     async def serve_one(target, frame):

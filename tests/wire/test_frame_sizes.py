@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.core.transport.dispatcher import BATCHER_OPTIONS
+from shardkv.client.core.transport.operation_router import BATCHER_OPTIONS
 from shardkv.wire.kv import frames
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import OneGroup

@@ -1,6 +1,6 @@
 """The commit of a transaction that spans several groups, and the grants at contended keys.
 
-Begin with `coordinator.py`. This belongs to the core, because only the dispatcher finds out whether a
+Begin with `coordinator.py`. This belongs to the core, because only the operation router finds out whether a
 transaction spans several groups. What a program does before the commit is in `client/txn/`.
 
     coordinator.py   runs two-phase commit

@@ -104,7 +104,7 @@ def test_a_missed_callback_does_not_stop_a_worker(site):
     assert worker.log.count("Celery has not reported the end of a task") == 1
 
 
-def test_a_worker_notices_that_tasks_bypass_its_dispatcher(site):
+def test_a_worker_notices_that_tasks_bypass_its_task_starter(site):
     worker = start_worker(site, "bypass", "--pool=solo")
     assert site.task("add", 1, 2).delay().get(WAIT) == 3
     until(lambda: "Celery has started task add without a check of its claim" in worker.log)

@@ -167,11 +167,11 @@ def test_a_warm_shutdown_returns_the_tasks_that_a_strategy_has_not_begun(app, ne
     new_worker(5).expect("b")
 
 
-def test_the_timer_audits_the_dispatcher_too(new_worker):
+def test_the_timer_audits_the_task_starter_too(new_worker):
     worker = new_worker(2)
-    worker.step._dispatcher.audit = Mock()
+    worker.step._starter.audit = Mock()
     worker.expect("")
-    worker.step._dispatcher.audit.assert_called()
+    worker.step._starter.audit.assert_called()
 
 
 @pytest.mark.costly

@@ -98,7 +98,7 @@ def test_a_worker_only_reports_a_missing_name_that_it_may_not_need(consumer, mon
     monkeypatch.delattr({"total_count": worker_state, "_maybe_set_cache": AsyncResult}[name], name)
     step = WorkerStep(consumer)
     step.start(consumer)
-    step._dispatcher.audit()
+    step._starter.audit()
     step.shutdown(consumer)
     assert f"shardkv needs the attribute {name} of" in caplog.text
 
@@ -290,9 +290,9 @@ def test_the_step_checks_through_failures_until_it_ends(app, consumer, fail, mon
     step.stop(consumer)  # Celery stops and starts its steps when it reconnects.
     step.start(consumer)
     assert isinstance(result.get(WAIT, propagate=False), TaskBuried)
-    step._dispatcher.stop = Mock()
+    step._starter.stop = Mock()
     getattr(step, end)(consumer)
-    step._dispatcher.stop.assert_called_once()
+    step._starter.stop.assert_called_once()
     until(lambda: "shardkv-celery-burials" not in [thread.name for thread in threading.enumerate()])
     step.shutdown(consumer)
 

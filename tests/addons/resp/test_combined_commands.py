@@ -174,14 +174,14 @@ def test_undo_takes_only_a_transaction_for_a_transaction(kind, outside):
 @in_two_groups
 async def test_a_period_that_begins_between_the_votes_has_the_later_writes_of_each_key(world, *, later):
     proxy, clerk = await start(world), world.clerk()
-    dispatcher = proxy.clerk._core.dispatcher
-    route = dispatcher.route
+    operation_router = proxy.clerk._core.operation_router
+    route = operation_router.route
 
     def delay_second_vote(operation, *arguments):
         is_late = operation.kind in PREPARES and operation.key == b"0/z"
         asyncio.get_running_loop().call_later(0.4 if is_late else 0, route, operation, *arguments)
 
-    dispatcher.route = delay_second_vote
+    operation_router.route = delay_second_vote
     before, commits = await quiet_moment(world), record_commits(proxy)
     await proxy.connect().pipeline([["GET", "a"], ["MSET", "b", 1, "z", 1], later, *[["GET", "b"]] * 8])
     await asyncio.sleep(1)

@@ -1,4 +1,4 @@
-"""The dispatcher and the deadline sweeper without a core, and the core without features."""
+"""The operation router and the deadline sweeper without a core, and the core without features."""
 
 import asyncio
 from math import inf
@@ -21,7 +21,7 @@ from shardkv.client.core.operations import (
     LoadWrite,
     Operation,
 )
-from shardkv.client.core.transport.dispatcher import Dispatcher
+from shardkv.client.core.transport.operation_router import OperationRouter
 from shardkv.client.core.transport.router import Router
 from shardkv.client.extended_core import ExtendedCore
 from shardkv.shardctrler.client import ControllerClient
@@ -43,11 +43,17 @@ class Parts:
         group = self.group = OneGroup()
         controller = ControllerClient(["c:1"], group, rng)
         router = self.router = Router(controller)
-        table = self.table = OperationTable(bytes(16), loop.time, lambda *each: self.dispatcher.reroute(*each))
+        table = self.table = OperationTable(
+            bytes(16), loop.time, lambda *each: self.operation_router.reroute(*each)
+        )
         clocks, limits = GroupClocks(loop.time), LimitLearner(group, None)
         clocks.observe(CONTROLLER, NOW_MS)
-        self.dispatcher = Dispatcher(table, router, clocks, limits, None, None, group, rng, loop.call_soon)
-        self.sweeper = DeadlineSweeper(table, router, self.dispatcher, controller, group, rng, lambda: None)
+        self.operation_router = OperationRouter(
+            table, router, clocks, limits, None, None, group, rng, loop.call_soon
+        )
+        self.sweeper = DeadlineSweeper(
+            table, router, self.operation_router, controller, group, rng, lambda: None
+        )
 
     async def __aenter__(self):
         await self.router.load(1.0)
@@ -55,7 +61,7 @@ class Parts:
 
     async def __aexit__(self, *exception):
         self.sweeper.stop()
-        self.dispatcher.close()
+        self.operation_router.close()
         await self.router.close()
 
     def add(self, operation, traffic_class):
@@ -65,23 +71,23 @@ class Parts:
 
     def send(self, operation, traffic_class):
         waiter = self.add(operation, traffic_class)
-        self.dispatcher.route(operation, traffic_class)
+        self.operation_router.route(operation, traffic_class)
         return waiter
 
 
 @in_virtual_time
-async def test_the_dispatcher_counts_the_results_of_all_lanes_of_a_group():
+async def test_the_operation_router_counts_the_results_of_all_lanes_of_a_group():
     async with Parts() as parts:
         await parts.send(new_operation(PUT), WRITE_TRAFFIC)
         assert await parts.send(new_operation(GET), READ_TRAFFIC) == (Status.OK, b"value")
-        assert parts.dispatcher.answered_by_group() == {1: 2}
+        assert parts.operation_router.answered_by_group() == {1: 2}
 
 
 @in_virtual_time
-async def test_a_closed_dispatcher_ignores_replies():
+async def test_a_closed_operation_router_ignores_replies():
     async with Parts() as parts:
         waiter = parts.send(new_operation(PUT), WRITE_TRAFFIC)
-        parts.dispatcher.close()
+        parts.operation_router.close()
         await asyncio.sleep(0.5)
         assert parts.group.value(b"key") == b"value" and not waiter.done()
 
@@ -98,10 +104,10 @@ async def test_the_write_of_a_load_gets_more_time_once_its_lane_has_made_progres
         second.key, deadline = b"other", second.deadline
         parts.add(second, WRITE_TRAFFIC)
         await asyncio.sleep(0.5)
-        parts.dispatcher.extend_deadline(second)
+        parts.operation_router.extend_deadline(second)
         assert second.deadline == deadline
         assert await parts.send(first, WRITE_TRAFFIC) == (Status.OK, b"")
-        parts.dispatcher.extend_deadline(second)
+        parts.operation_router.extend_deadline(second)
         assert second.deadline == pytest.approx(deadline + 0.5, abs=0.01)
 
 
@@ -174,7 +180,7 @@ async def test_the_features_close_in_order_and_before_the_connections(monkeypatc
 
     core = ExtendedCore(["c:1"], OneGroup(), Random(0))
     names = ["_watches", "wait_queue", "limits", "keep_alive", "snapshots", "_history_calls"]
-    names += ["_coordinator", "dispatcher", "_router", "_dialer"]
+    names += ["_coordinator", "operation_router", "_router", "_dialer"]
     for name in names:
         record(name, getattr(core, name))
     await core.close()

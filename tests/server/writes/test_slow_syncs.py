@@ -94,7 +94,7 @@ async def test_a_slow_group_gets_only_a_window_of_writes(world: World) -> None:
     set_syncs(world.of(1), 1.0)
     leader, clerk = await world.leader(1), world.clerk(timeout=8.0)
     await clerk.put("k", bytes(100_000))
-    flow = clerk._core.dispatcher.batchers[1, WRITE_TRAFFIC | BULK_LANE].flow
+    flow = clerk._core.operation_router.batchers[1, WRITE_TRAFFIC | BULK_LANE].flow
     leader.host.pause()
     puts = asyncio.gather(*(clerk.put(f"{n}", bytes(100_000)) for n in range(30)), return_exceptions=True)
     await asyncio.sleep(0.5)

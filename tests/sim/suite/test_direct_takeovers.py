@@ -56,7 +56,7 @@ async def test_an_interrupted_write_keeps_its_number_through_a_redirect(world: W
     await send(start(clerk, attempt), attempt)
     leader = await world.leader(1)
     follower = next(process for process in world.of(1) if process is not leader)
-    clerk._core.dispatcher.batchers[1, WRITE_TRAFFIC]._replicas.on_leader_hint(
+    clerk._core.operation_router.batchers[1, WRITE_TRAFFIC]._replicas.on_leader_hint(
         follower.address, by=leader.address
     )
     assert await transfer_to_core(clerk, attempt, None) == (Status.OK, b"1")

@@ -66,7 +66,7 @@ class LoneClerk(AsyncShardClerk):
             return SimStream(core._dialer, address)
 
         self.direct = core.direct = DirectPath(
-            core.dispatcher,
+            core.operation_router,
             core.deadlines,
             core.in_doubt,
             rng.randbytes(16),

@@ -47,5 +47,7 @@ async def load(clerk, prefix: str, keys: int, value=b"v", ttl=None) -> None:
 
 def bulk_operations(clerk) -> int:
     return sum(
-        each.flow.completed for (_, lane), each in clerk._core.dispatcher.batchers.items() if lane & BULK_LANE
+        each.flow.completed
+        for (_, lane), each in clerk._core.operation_router.batchers.items()
+        if lane & BULK_LANE
     )

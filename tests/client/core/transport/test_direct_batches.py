@@ -193,7 +193,7 @@ def test_the_core_learns_that_the_writers_of_a_shard_are_slowed(clerk: ShardCler
 
     with watch_calls(slowed):
         assert execute(clerk, increments(KEYS[:3])) == [1, 1, 1]
-    assert clerk._core.dispatcher.lanes._slowed_shards == {path_of(clerk)._peek(KEYS[1])[0]}
+    assert clerk._core.operation_router.lanes._slowed_shards == {path_of(clerk)._peek(KEYS[1])[0]}
 
 
 def test_the_write_of_another_thread_waits_for_any_write_of_the_batch(clerk: ShardClerk) -> None:

@@ -46,7 +46,7 @@ async def test_a_load_that_cannot_find_its_shard_times_out_beside_healthy_loads(
     await world.settle()
     clerk._core._router.on_wrong_group = lambda *_: None  # The clerk never learns of the split.
     if are_slowed:
-        clerk._core.dispatcher.on_slowed(clerk._core.locate(b"0")[0])
+        clerk._core.operation_router.on_slowed(clerk._core.locate(b"0")[0])
     loading, began = asyncio.create_task(load(clerk, "c", 65, ttl=3600)), now()
     while not loading.done():
         assert now() - began < clerk.timeout + 0.5
@@ -125,14 +125,14 @@ def hold_replies(clerk, marker: bytes, seconds: float) -> None:
         delay = seconds if marker in frame else 0
         clerk._core.loop.call_later(delay, send_now, address, method, frame, timeout, done)
 
-    dispatcher = clerk._core.dispatcher
-    send_now, dispatcher._send_request = dispatcher._send_request, send
+    operation_router = clerk._core.operation_router
+    send_now, operation_router._send_request = operation_router._send_request, send
 
 
 @run_with(simulate)
 async def test_a_put_with_a_ttl_in_a_burst_does_not_queue_behind_a_slowed_shard(world, clerk):
     hold_replies(clerk, b"a/slowed", 2)
-    clerk._core.dispatcher.on_slowed(clerk._core.locate(b"a")[0])
+    clerk._core.operation_router.on_slowed(clerk._core.locate(b"a")[0])
     keys = [f"{prefix}/{number}" for prefix in ("a/slowed", "0") for number in range(64)]
     others, began = asyncio.gather(*[clerk.put(key, "v") for key in keys]), now()
     await asyncio.create_task(clerk.put("0/session", "v", ttl=60))
@@ -151,7 +151,7 @@ def test_a_transaction_over_healthy_shards_does_not_queue_behind_slowed_puts(mon
         await clerk.put("0/small", "v")
         if ttl is None:
             hold_replies(clerk, b"a/slowed", 2)
-            clerk._core.dispatcher.on_slowed(clerk._core.locate(b"a")[0])
+            clerk._core.operation_router.on_slowed(clerk._core.locate(b"a")[0])
         keys = [f"a/slowed/{number}" for number in range(2500 if ttl else 64)]
         puts = asyncio.gather(*[clerk.put(key, "v", ttl=ttl) for key in keys])
         await asyncio.sleep(0.1)

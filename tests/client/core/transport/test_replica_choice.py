@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from shardkv.client.core.transport.dispatcher import BATCHER_OPTIONS
+from shardkv.client.core.transport.operation_router import BATCHER_OPTIONS
 from shardkv.client.core.transport.replica_selector import (
     FALLBACK_SECONDS,
     REJECTING_SECONDS,

@@ -35,10 +35,10 @@ from shardkv_addons.celery.queues import TaskQueues
 from shardkv_addons.celery.settlements import Outcome
 from shardkv_addons.celery.starts import Start
 
-log = logging.getLogger("shardkv.celery.dispatcher")
+log = logging.getLogger("shardkv.celery.task_starter")
 
 
-class Dispatcher:
+class TaskStarter:
     """`consumer` is the worker's `celery.worker.consumer.Consumer`."""
 
     _tasks: TaskQueues

@@ -53,7 +53,7 @@ OTHER_NODE_ADVICE = "If only this node cannot reach it, repeat the write with it
 
 
 @dataclass(frozen=True, slots=True)
-class DispatchOptions:
+class ExecutorOptions:
     """The tuning values of gRPC calls."""
 
     default_seconds: float = 10.0  # The timeout of a call that has no deadline.
@@ -66,7 +66,7 @@ class DispatchOptions:
     reply_bytes: int = 15 << 18
 
 
-OPTIONS = DispatchOptions()
+OPTIONS = ExecutorOptions()
 
 
 class WriteIdentity(NamedTuple):
@@ -160,7 +160,7 @@ class _Frame:
         return [operation for members in self.sections.values() for operation in members]
 
 
-class Dispatcher:
+class CallExecutor:
     """Executes the operations of the calls that reach one replica. A proxy has none, and forwards them all."""
 
     def __init__(
@@ -283,9 +283,9 @@ def _pack_get(shard: int, key: bytes) -> bytes:  # Hot path: runs per call.
 class _Execution:
     """The attempts at the reads or the writes of one call. Each round sends one frame to each target."""
 
-    def __init__(self, dispatcher: Dispatcher, call: Call, method: str, identity: WriteIdentity) -> None:
-        self._dispatcher = dispatcher
-        self._forwarder = dispatcher.forwarder
+    def __init__(self, executor: CallExecutor, call: Call, method: str, identity: WriteIdentity) -> None:
+        self._executor = executor
+        self._forwarder = executor.forwarder
         self._call = call
         self._method = method
         self._identity = identity
@@ -293,7 +293,7 @@ class _Execution:
         # Unless the caller has stated when it issued its writes, they are issued now (`raft/sessions.py`).
         self._issued_ms = identity.issued_ms
         if not self._issued_ms and method == WRITE:
-            self._issued_ms = dispatcher.now_ms()
+            self._issued_ms = executor.now_ms()
         self._reissued_for: set[tuple[int, int]] = set()  # The groups and shards that found it too old.
         # A replica that lags may route wrongly. So after its route has failed, one round follows the shard map.
         self._local_route_failed = False
@@ -302,11 +302,11 @@ class _Execution:
 
     @property
     def _server(self) -> GroupServer:
-        return self._dispatcher.server
+        return self._executor.server
 
     async def run(self, operations: Sequence[KeyOperation]) -> None:
         """Send rounds until each operation has a result or an error."""
-        max_bytes = self._dispatcher.limits.frame_bytes - frames.SINGLE_WRITE_BYTES
+        max_bytes = self._executor.limits.frame_bytes - frames.SINGLE_WRITE_BYTES
         for operation in operations:
             tag_bytes = frames.WRITE_BYTES + len(operation.key) + len(self._tag) if self._tag else 0
             if len(operation.key) + len(operation.value) + tag_bytes > max_bytes:
@@ -326,7 +326,7 @@ class _Execution:
             pending = self._still_pending(pending)
             failures = 0 if len(pending) < count_before else failures + 1
             if awaited is not None and not failures:
-                self._dispatcher.pacer.on_success(awaited)
+                self._executor.pacer.on_success(awaited)
             if not pending:
                 return
             # A single failure may only be a redirect to the leader.
@@ -358,9 +358,9 @@ class _Execution:
 
     async def _back_off(self, failures: int, awaited: Obstacle | None) -> bool:
         """Wait for the next round. Returns False at once if there is to be none."""
-        pacer, call = self._dispatcher.pacer, self._call
+        pacer, call = self._executor.pacer, self._call
         requested, self._retry_after = self._retry_after, 0.0
-        jitter = backoff.with_jitter(1.0, self._dispatcher.rng)
+        jitter = backoff.with_jitter(1.0, self._executor.rng)
         min_delay = jitter * backoff.delay_after(failures - 1, OPTIONS.backoff_seconds) if failures else 0.0
         # Leave time for the attempt itself, because one that is cut off has an unknown outcome.
         if 2 * (requested + min_delay) >= call.remaining or (failures and self._is_probably_partitioned()):
@@ -378,7 +378,7 @@ class _Execution:
 
     def _is_probably_partitioned(self) -> bool:
         is_overdue = asyncio.get_running_loop().time() >= self._call.leaderless_deadline
-        return is_overdue and self._dispatcher.has_replica and self._server.replica.is_stalled
+        return is_overdue and self._executor.has_replica and self._server.replica.is_stalled
 
     # ---- Routing
 
@@ -386,8 +386,8 @@ class _Execution:
         """Form this round's frames. Operations without a route, or without space in their frame, wait."""
         own = None if self._local_route_failed else self._own_group_target()
         self._local_route_failed = False
-        machine = self._server.machine if self._dispatcher.has_replica else None
-        max_bytes = self._dispatcher.limits.frame_bytes // 8
+        machine = self._server.machine if self._executor.has_replica else None
+        max_bytes = self._executor.limits.frame_bytes // 8
         routed: dict[Target, _Frame] = {}
         for operation in operations:  # Hot path: runs per operation.
             key = operation.key
@@ -424,14 +424,14 @@ class _Execution:
 
     def _on_no_route(self, operation: KeyOperation) -> None:
         # A proxy loads the shard map with the caller's login, so a denial concerns the caller.
-        if self._forwarder.denial and not self._dispatcher.has_replica:
+        if self._forwarder.denial and not self._executor.has_replica:
             operation.fail(CallFailed(ErrorCode.DENIED, self._forwarder.denial))
         else:
             operation.error = operation.error or CallFailed(ErrorCode.NOT_REACHABLE, NO_ROUTE)
 
     def _own_group_target(self) -> Target | None:
         """The target for the keys that this replica's group serves, or None if this replica cannot tell."""
-        if not self._dispatcher.is_serving():
+        if not self._executor.is_serving():
             return None
         replica = self._server.replica
         gid = self._server.machine.gid
@@ -474,7 +474,7 @@ class _Execution:
             raise Unreachable("the deadline has passed", was_sent=False)
         principal.recheck()
         if target.is_local:
-            if self._method != STALE_READ and not self._dispatcher.admits_clients():
+            if self._method != STALE_READ and not self._executor.admits_clients():
                 raise Unreachable(NOT_CONFIRMED, was_sent=False)
             method = FOLLOWER_READ if self._method == READ else self._method
             packed = self._pack(frame, principal.logged_session(session))
@@ -508,7 +508,7 @@ class _Execution:
     def _expects_large_reply(self, frame: _Frame) -> bool:
         if self._method == WRITE:
             return False
-        reads, sizes = frame.operations, self._dispatcher.result_sizes
+        reads, sizes = frame.operations, self._executor.result_sizes
         if len(reads) > MAX_SMALL_CALL_OPERATIONS:
             return True
         return any(read.kind in sizes and sizes[read.kind].is_large(read.key) for read in reads)
@@ -616,7 +616,7 @@ class _Execution:
             report_read_bytes(min(self._call.read_bytes, self._call.max_read_bytes))
 
     def _learn_sizes(self, reads: list[KeyOperation]) -> None:
-        by_kind = self._dispatcher.result_sizes
+        by_kind = self._executor.result_sizes
         for read in reads:
             is_large = len(read.result) > MAX_SMALL_BYTES
             was_expected = read.kind in by_kind and by_kind[read.kind].is_large(read.key)

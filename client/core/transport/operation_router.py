@@ -1,4 +1,4 @@
-"""The dispatcher: it routes each attempt of an operation to a batcher of its group, chosen by `lanes.py`.
+"""Routes each attempt of an operation to a batcher of its group, chosen by `lanes.py`.
 
 `route` looks up the group in the cached shard map. If the shard has moved or no replica replies, the batcher's
 `ReplyHandler.retry` returns the operation to `reroute`, which routes it again after the backoff. This repeats
@@ -59,7 +59,7 @@ FEW_KEYS = 8
 _FIRST_CHECKED_KIND = RANGE_BACK
 
 
-class Dispatcher:
+class OperationRouter:
     """The batchers of one clerk, and the choice among them."""
 
     def __init__(

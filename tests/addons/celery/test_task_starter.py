@@ -14,9 +14,9 @@ from celery.worker.request import Request
 from shardkv import Atomic, Job, OutcomeUnknown, Queue, SessionExpired, Unavailable
 from shardkv_addons.celery import internals, queues
 from shardkv_addons.celery.attempts import Attempts
-from shardkv_addons.celery.dispatcher import Dispatcher
 from shardkv_addons.celery.options import TUNING
 from shardkv_addons.celery.starts import Start
+from shardkv_addons.celery.task_starter import TaskStarter
 from tests.addons.celery.helpers import keys, records, stats
 from tests.addons.celery.site import WAIT
 from tests.helpers.waiting import until
@@ -27,7 +27,7 @@ EARLY, LATE = "note", "gated"  # Only the second task has `acks_late`.
 
 
 class Worker:
-    """A dispatcher with Celery's requests. It is also the consumer, and a pool that the test controls."""
+    """A task starter with Celery's requests. It is also the consumer, and a pool that the test controls."""
 
     def __init__(self, app, connection, slots, prefetch, queue_names, autoscaler):
         self.app, self.connection, self.num_processes = app, connection, slots
@@ -35,9 +35,9 @@ class Worker:
         self.requests, self.started, self.callbacks, self.stored_at_start = {}, [], {}, {}
         self.result = None
         self.pool, self.controller = self, SimpleNamespace(autoscaler=autoscaler)
-        self.dispatcher = Dispatcher(self)
+        self.starter = TaskStarter(self)
         self.tasks = connection.default_channel.task_queues
-        self.dispatcher.connect(self.tasks)
+        self.starter.connect(self.tasks)
         self.consumer = app.amqp.TaskConsumer(
             connection, [app.amqp.queues[name] for name in queue_names], on_message=self._receive
         )
@@ -48,7 +48,7 @@ class Worker:
         request = Request(message, app=self.app, on_ack=message.ack_log_error)
         self.requests[request.id] = request
         worker_state.task_reserved(request)
-        self.dispatcher.submit(request)
+        self.starter.submit(request)
 
     def apply_async(self, target, correlation_id, **callbacks):
         self.started.append(correlation_id)
@@ -58,7 +58,7 @@ class Worker:
 
     def run_until(self, condition):
         def step():
-            self.dispatcher.wake()
+            self.starter.wake()
             with suppress(TimeoutError):
                 while True:
                     self.connection.drain_events(timeout=0.002)
@@ -70,7 +70,7 @@ class Worker:
         """Each letter is the id of a task."""
         self.run_until(lambda: len(self.started) >= len(started) and set(waiting) <= set(self.requests))
         assert "".join(self.started) == started
-        assert "".join(request.id for request in self.dispatcher._waiting) == waiting
+        assert "".join(request.id for request in self.starter._waiting) == waiting
 
     def accept(self, task_id):
         self.callbacks[task_id]["accept_callback"](1, 0)
@@ -291,7 +291,7 @@ def test_the_record_of_an_ended_task_is_deleted_after_an_outage(app, new_worker,
     failures = fail(Atomic, "commit", Unavailable("down"))
     worker.end("a")
     worker.run_until(lambda: failures)
-    until(lambda: worker.dispatcher.audit() or not records(clerk))
+    until(lambda: worker.starter.audit() or not records(clerk))
 
 
 @pytest.mark.costly
@@ -332,7 +332,7 @@ def test_a_task_that_no_thread_has_begun_returns_once(app, new_worker, clerk, mo
     if is_reconnection:  # Celery closes the old connection before it stops its steps.
         worker.connection.close()
     monkeypatch.setattr(Atomic, "commit", lose_reply)
-    worker.dispatcher.stop()
+    worker.starter.stop()
     worker.connection.close()
     assert worker.result.f.cancelled() and stats(app).waiting == 1 and not records(clerk)
 
@@ -379,10 +379,10 @@ def test_a_shutdown_returns_an_acknowledged_task_while_others_still_run(app, new
     worker.expect("a", waiting="b")
     worker.consumer.cancel()
     worker.num_processes = 2
-    worker.dispatcher._admit_waiting()
+    worker.starter._admit_waiting()
     if is_committed:
         until(lambda: stats(app).running == 1)
-    worker.dispatcher.stop()
+    worker.starter.stop()
     other = new_worker(slots=2)
     other.expect("b")
     worker.expect("a")
@@ -395,7 +395,7 @@ def test_a_shutdown_gives_back_the_waiting_tasks_while_others_still_run(app, new
     send(app, LATE, "abc")
     worker = new_worker()
     worker.expect("a", waiting="bc")
-    worker.dispatcher.stop()
+    worker.starter.stop()
     until(lambda: stats(app).waiting == 2)
     new_worker(slots=2).expect("bc")
 
@@ -417,12 +417,12 @@ def test_only_the_tasks_for_which_no_child_is_left_are_withdrawn(app, new_worker
     send(app, name, "abc")
     worker = new_worker(slots=2)
     worker.expect("ab", waiting="c")
-    withdraw = worker.dispatcher._pool.withdraw = Mock(return_value=True)
-    worker.dispatcher.audit()
+    withdraw = worker.starter._pool.withdraw = Mock(return_value=True)
+    worker.starter.audit()
     withdraw.assert_not_called()
     worker.num_processes = 1
-    worker.dispatcher.audit()
-    worker.run_until(lambda: len(worker.dispatcher._waiting) == 2)
+    worker.starter.audit()
+    worker.run_until(lambda: len(worker.starter._waiting) == 2)
     worker.expect("ab", waiting="bc")
     withdraw.assert_called_once()
 
@@ -432,7 +432,7 @@ def test_a_reconnection_keeps_only_the_slots_of_running_tasks(app, new_worker):
     worker = new_worker(slots=2)
     worker.expect("ab", waiting="c")
     worker.accept("a")
-    worker.dispatcher.connect(worker.tasks)
+    worker.starter.connect(worker.tasks)
     send(app, LATE, "de")
     worker.expect("abd", waiting="e")
 
@@ -490,28 +490,28 @@ def test_a_missed_callback_leaks_no_slot(app, new_worker, caplog, result):
         result
     ]
     worker.expect("a", waiting="b")
-    worker.dispatcher.audit()
+    worker.starter.audit()
     worker.expect("a", waiting="b")
     assert not caplog.text
     future.set_result(None)
     worker.requests["a"].on_success((False, None, 0))  # This is Celery's own method, without our addition.
-    worker.dispatcher.audit()
+    worker.starter.audit()
     worker.expect("ab")
     assert "Celery has not reported the end of a task" in caplog.text
 
 
-def test_a_task_that_bypasses_the_dispatcher_is_reported_once(app, new_worker, caplog):
+def test_a_task_that_bypasses_the_task_starter_is_reported_once(app, new_worker, caplog):
     internals._passed_to_pools.clear()
     send(app, LATE, "ab")
     worker = new_worker()
     worker.expect("a", waiting="b")
     worker.accept("a")
-    worker.dispatcher.audit()
+    worker.starter.audit()
     assert not caplog.text
     worker.requests["b"].execute_using_pool(worker)
     worker.accept("b")
     for _ in range(2):
-        worker.dispatcher.audit()
+        worker.starter.audit()
     assert caplog.text.count(f"Celery has started task {LATE} without a check of its claim") == 1
 
 
