@@ -38,3 +38,10 @@ def test_help_begins_with_the_everyday_targets_and_puts_all_under_headings(tmp_p
 
 def test_make_without_a_target_starts_a_cluster():
     assert make(ROOT, "--dry-run") == make(ROOT, "--dry-run", "up")
+
+
+@pytest.mark.parametrize(("part", "first"), [("store", "wire"), ("ops", "ops"), ("addons", "addons")])
+def test_the_tests_of_each_part_have_a_command(part, first):
+    command = make(ROOT, "--dry-run", "test-part", f"PART={part}").splitlines()[-1]
+    folders = [word for word in command.split() if word.startswith("tests/")]
+    assert folders[0] == f"tests/{first}" and all((ROOT / folder).is_dir() for folder in folders)

@@ -18,7 +18,7 @@ from scripts.protoc import run_protoc
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util.extras import install_advice
 from shardkv_ops.local.ports import free_port_base
-from tests.check.sources import ROOT
+from tests.check.sources import PARTS, ROOT
 from tests.package.wheels import build_wheel, copy_source
 
 pytestmark = pytest.mark.processes
@@ -126,18 +126,21 @@ print(*[name for name in folders if importlib.util.find_spec(name)])
 PYTHONS = [sys.executable, *os.environ.get("SHARDKV_PYTHONS", "").split()]
 
 
-def test_a_wheel_holds_one_name_and_no_tests(wheel: Path) -> None:
+def test_a_wheel_holds_the_three_parts_and_no_tests(wheel: Path) -> None:
     names = zipfile.ZipFile(wheel).namelist()
-    assert {name.split("/")[0].removesuffix(".dist-info").split("-")[0] for name in names} == {"shardkv"}
+    assert {name.split("/")[0].removesuffix(".dist-info").split("-")[0] for name in names} == set(PARTS)
     needed = {
         "py.typed",
         "raft/protocol/core.py",
         "wire/kv/frames.py",
         "shardctrler/shardctrler_pb2.py",
         "storage/rocksdb/OPTIONS-000001",
-        *(f"web/{page.name}" for page in (ROOT / "shardkv_addons/web").iterdir() if page.is_file()),
     }
     assert {f"shardkv/{name}" for name in needed} <= set(names)
+    others = [
+        path for part in PARTS[1:] for path in (ROOT / part).rglob("*.*") if "__pycache__" not in path.parts
+    ]
+    assert {str(path.relative_to(ROOT)) for path in others} <= set(names)
     assert not [name for name in names if {"tests", "bench", "proto"} & set(name.split("/"))]
 
 
