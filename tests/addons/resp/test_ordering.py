@@ -323,7 +323,7 @@ async def test_ttl_is_rounded_to_the_nearest_second(world):
 def test_reads_of_one_frame_are_accepted_only_in_the_order_of_their_results():
     """A frame is sorted by shard, and the server may apply writes between two shards."""
     reads = [SimpleNamespace(result=(0, b""), frame=1, arrival=arrival) for arrival in (0, 2, 1)]
-    assert pipeline._count_ordered(reads) == 2
+    assert pipeline.count_ordered(reads) == 2
 
 
 def test_a_del_that_fails_after_its_first_piece_does_not_claim_that_nothing_was_done(monkeypatch):
