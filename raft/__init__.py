@@ -9,7 +9,6 @@ Begin with `replica.py`, the API that groups and controllers use. A proposed com
     transport.py    meanwhile sends it to the followers; `bypass.py` lets heartbeats overtake a large message,
                     and `piggyback.py` adds the version of the users to each batch
     applier.py      once a majority has synced it, passes it to the state machine (`machine.py`) for the reply
-    sessions.py     lets the state machine recognize a retried write
     compaction.py   later drops the entry from the log
 
 A read waits in `read_barriers.py` instead. `interfaces.py` describes the disk and the network, which the

@@ -3,7 +3,7 @@
 A state machine is deterministic: the same entries produce the same state and the same replies on every replica.
 It reads no clock. Instead, each command in the log is prefixed with a timestamp.
 
-An `InMemoryMachine` is saved as one file (`integrity/checked_file.py`): index u64, term u64, then the state's
+An `InMemoryMachine` is saved as one file (`wire/util/checked_file.py`): index u64, term u64, then the state's
 bytes. A lagging replica receives the same bytes as its snapshot. `apply` changes only memory, so after a crash
 the state is rebuilt from the last state file and the log. The checksum covers index and term too, because a
 replica's acknowledgements and votes depend on them.
@@ -20,9 +20,9 @@ from typing import NamedTuple, Protocol, Self
 from shardkv.raft.catch_up.snapshot import BytesSink, BytesSource, SnapshotSink, SnapshotSource
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState, StorageError
-from shardkv.raft.integrity.checked_file import UnsupportedVersion, pack_file_in_steps, unpack_file_in_steps
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, SnapshotMeta
+from shardkv.wire.util.checked_file import UnsupportedVersion, pack_file_in_steps, unpack_file_in_steps
 from shardkv.wire.util.steps import Steps, run_at_once, run_in_steps
 
 STAMP = struct.Struct("<QQ")

@@ -17,7 +17,6 @@ from google.protobuf.message import DecodeError
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import STAMP, InMemoryMachine, check_level, unstamp
 from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
-from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionClock, SessionEntry
 from shardkv.shardctrler import nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
@@ -66,6 +65,7 @@ from shardkv.shardctrler.shard_map import (
     ShardId,
 )
 from shardkv.shardctrler.upgrades.hold import HOLD_SESSION, hold_end_ms
+from shardkv.wire.sessions import DEFAULT_TTL_MS, SessionClock, SessionEntry
 from shardkv.wire.util.proto_fields import as_field, encode_with
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_once
 

@@ -6,7 +6,8 @@
 - `security/`: authentication by shared secret or mutual TLS, and the rotation of secrets and certificates.
 - `kv/`: the binary formats of key-value requests: frames, transactions, TTLs and watches.
 - `util/`: small utilities that the client and the servers share.
-- `status.py` and `brief_status.py`: the fields of a replica's status.
+- `sessions.py`: client sessions, by which a state machine recognizes a retried write.
+- `status.py`, `brief_status.py` and `handover_reasons.py`: the fields of a replica's status.
 
 It may import `wire/`.
 """

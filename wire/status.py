@@ -183,7 +183,7 @@ class LinkStatus(Document):
 class GaveWay(Document):
     """Why a replica gave up the leadership. It reports this for as long as leadership avoids it."""
 
-    reason: str = ""  # A value of `raft/protocol/handover.py::Reason`.
+    reason: str = ""  # A value of `wire/handover_reasons.py::Reason`.
     wait_seconds: float = 0.0
     age_seconds: float = 0.0
 

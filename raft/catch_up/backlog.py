@@ -29,7 +29,6 @@ from operator import attrgetter
 
 from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.raft.disk import Unreadable
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.node import Node
 from shardkv.raft.protocol.log import Log, payload_bytes
@@ -37,6 +36,7 @@ from shardkv.raft.protocol.messages import Entry, Index, NodeId, Term
 from shardkv.raft.protocol.progress import Progress
 from shardkv.raft.protocol.state import followers_of
 from shardkv.raft.wal import pack_entries, unpack_entries
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 from shardkv.wire.util.text import format_size
 
 log = logging.getLogger(__name__)

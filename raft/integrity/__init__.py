@@ -1,6 +1,7 @@
-"""Detection and repair of corrupt data. Begin with `checked_file.py`. A corruption passes these files in order:
+"""Detection and repair of corrupt data. Begin with `repair.py`.
 
-    checked_file.py     detects it in a file that is written as a whole
+`wire/util/checked_file.py` detects corruption in a file that is written as a whole. The rest is here:
+
     extent.py           detects it at either end of the log
     corruption.py       records it in the data directory
     repair.py           restores a corrupt state machine from the other replicas

@@ -1,7 +1,7 @@
 """A durable record of corruption in a replica's state machine, kept in its data directory for the next start.
 
-The file is named `damaged`. It holds JSON in the format of `checked_file.py`: how often corruption was found
-and repaired, and the latest `CorruptionEvent`s.
+The file is named `damaged`. It holds JSON in the format of `wire/util/checked_file.py`: how often corruption
+was found and repaired, and the latest `CorruptionEvent`s.
 
 If the newest event is not repaired yet, the next start quarantines the corrupt files and begins with an empty
 state machine (`repair.py`). Older events are kept for operators, and `shardkv admin damage` shows them.
@@ -12,12 +12,12 @@ from dataclasses import asdict, dataclass, field, replace
 
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.messages import NodeId
 from shardkv.wire.status import Damage, DamageEvent
 from shardkv.wire.util import backoff
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 
 CORRUPTION_FILE = "damaged"
 MAGIC = b"SKVDAMGD"

@@ -9,7 +9,7 @@ that only real damage contradicts it:
 - Each statement remains true however the log is appended to and compacted afterwards. So no other write has to
   wait for the record, and release 0.17, which does not maintain it, may run on the log in between.
 
-The file is in the format of `checked_file.py`, and has words that are separated by spaces:
+The file is in the format of `wire/util/checked_file.py`, and has words that are separated by spaces:
 
     wal-%016x  the newest segment
     numbers    batches, oldest segment, its highest entry, and the term and index of `required`
@@ -26,9 +26,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from shardkv.raft.disk import Unreadable
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.messages import LOG_START, Index, Position
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 from shardkv.wire.util.tasks import cancel
 
 log = logging.getLogger(__name__)

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf
 
-from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.messages import NO_NODE, Index, NodeId, Term
 from shardkv.raft.protocol.state import Leader, followers_of
 from shardkv.raft.replica import Replica
+from shardkv.wire.handover_reasons import Reason
 from shardkv.wire.status import CatchUp, Damage, GaveWay, LinkStatus, PaceStatus, ReplicaStatus
 
 

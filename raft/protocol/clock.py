@@ -8,7 +8,7 @@ however wrong the wall clock is.
 The time jumps forward only if two independent sources agree: the leader's wall clock, and the highest time that
 a client has seen from any group. So a group that was down for a day catches up at once, but neither a wrong
 wall clock nor a lying client can move the time alone. Only a group's first timestamp depends on a single wall
-clock. Sessions and shard migrations do not need two groups to have the same time (`sessions.py`).
+clock. Sessions and shard migrations do not need two groups to have the same time (`wire/sessions.py`).
 
 Each entry also carries the wall time, which is kept by other rules (`raft/machine.py::Stamp`).
 """

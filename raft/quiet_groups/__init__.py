@@ -4,5 +4,5 @@
     idle_sessions.py    uses that to let sessions expire
     log_aging.py        bounds a log that grows slowly
 
-It may import `raft/`.
+It may import `raft/` and `wire/`.
 """

@@ -1,8 +1,8 @@
 """Lets sessions expire in a group to which nobody writes.
 
-Sessions expire by the time in the log's entries (`sessions.py`). Without entries that time stands still, and
-the next write looks like a jump of the clock, which postpones all expiry. A group that is written once an hour
-would thus keep its sessions for ever.
+Sessions expire by the time in the log's entries (`wire/sessions.py`). Without entries that time stands still,
+and the next write looks like a jump of the clock, which postpones all expiry. A group that is written once an
+hour would thus keep its sessions for ever.
 
 So while a quiet group has sessions, its leader logs commands that do nothing but carry the time. Only time that
 has really passed arrives in such steps. A real jump is still a single step, and still postpones expiry.
@@ -12,7 +12,7 @@ import asyncio
 from typing import Protocol
 
 from shardkv.raft.replica import Replica
-from shardkv.raft.sessions import SWEEP_INTERVAL_MS, SessionClock
+from shardkv.wire.sessions import SWEEP_INTERVAL_MS, SessionClock
 
 # Entries are at most two checks apart. That must be less than half of the TTL, which counts as a jump.
 CHECKS_PER_TTL = 5

@@ -11,12 +11,12 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from itertools import product
 from typing import Any
 
-from shardkv.raft.relay.request import PROBE, RelayedCall, Route
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable
 from shardkv.wire.rpc.candidates import Candidate
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.interface import Dialer, ForwardingDialer
+from shardkv.wire.rpc.relayed_calls import PROBE, RelayedCall, Route
 from shardkv.wire.util.tasks import cancel_and_wait
 
 log = logging.getLogger(__name__)

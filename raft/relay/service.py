@@ -1,9 +1,9 @@
 """The handlers with which a replica passes on the calls of others."""
 
-from shardkv.raft.relay.request import FORWARD, RELAYED_CALLS, RelayedCall
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.wire.calls import Code, Handler, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.relayed_calls import FORWARD, RELAYED_CALLS, RelayedCall
 from shardkv.wire.util.address import split_address
 
 

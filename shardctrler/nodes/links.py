@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Sequence
 from itertools import combinations
 
-from shardkv.raft.relay.request import FORWARD, PROBE, RelayedCall
 from shardkv.wire.calls import Code
 from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.relayed_calls import FORWARD, PROBE, RelayedCall
 from shardkv.wire.rpc.retries import call_once
 
 

@@ -3,7 +3,7 @@
 A hold exists to allow a rollback. So controllers of the previous release must apply it alike, keep it in their
 snapshots, and accept it while they lead. That rules out a new command or a new field of the state.
 
-Instead, the hold is stored in the table of client sessions (`raft/sessions.py`). It is a request of the
+Instead, the hold is stored in the table of client sessions (`wire/sessions.py`). It is a request of the
 reserved session `HOLD_SESSION`, and its sequence number is the time at which the hold ends. That is also its
 time of issue, so the session cannot expire earlier. The request unpins a shard that never exists, so it changes
 nothing, but its reply is recorded with the time of its log entry. The latest reply marks the current hold.
@@ -11,8 +11,8 @@ nothing, but its reply is recorded with the time of its log entry. The latest re
 All times are those of the controllers' replicated clock, which one wrong wall clock cannot move.
 """
 
-from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionEntry
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.wire.sessions import DEFAULT_TTL_MS, SessionEntry
 
 HOLD_SESSION = b"shardkv:levels:1"  # Like every session, it has 16 bytes.
 MAX_HOLD_SECONDS = 365 * 86_400  # This is less than `sessions.MAX_AHEAD_MS`.

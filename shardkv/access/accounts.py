@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Collection
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import (
     AccessDenied,
@@ -19,6 +18,7 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
     DataIsLost,
 )
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 
 log = logging.getLogger(__name__)
 
@@ -30,9 +30,7 @@ RETRY_SECONDS = 1.0
 REFRESH_SECONDS = 1.0
 # The name of the file with a process's copy of the users, and the purpose under which they are sealed.
 ACCOUNTS = "accounts"
-ACCOUNTS_MAGIC = (
-    b"SKVUSERS"  # The file is a protobuf message inside the format of `raft/integrity/checked_file.py`.
-)
+ACCOUNTS_MAGIC = b"SKVUSERS"  # The file is a protobuf message inside the format of `wire/util/checked_file.py`.
 ACCOUNTS_VERSION = 2  # Version 2 stores verifiers, which cannot be used to log in, instead of tokens.
 
 

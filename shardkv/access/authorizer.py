@@ -41,7 +41,6 @@ from shardkv.access.unary import (
     operations_of,
     permission_for,
 )
-from shardkv.raft.relay.request import FORWARD
 from shardkv.raft.transport import RAFT_METHOD
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
@@ -73,6 +72,7 @@ from shardkv.wire.kv.snapshots import Action
 from shardkv.wire.kv.user_sessions import with_user_sessions
 from shardkv.wire.kv.watches import pack_poll, unpack_poll
 from shardkv.wire.rpc.handshake import UsersNotLoaded
+from shardkv.wire.rpc.relayed_calls import FORWARD
 from shardkv.wire.security.auth import (
     Audit,
     AuthState,

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.payloads import parse
-from shardkv.raft.relay.request import RELAYED_CALLS, RelayedCall
 from shardkv.wire.calls import CALLS, Permission
+from shardkv.wire.rpc.relayed_calls import RELAYED_CALLS, RelayedCall
 
 
 def forwarding_denial(

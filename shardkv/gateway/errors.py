@@ -11,9 +11,9 @@ from typing import Any, NoReturn
 
 import grpc
 
-from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.wire.calls import Reason, busy_text
 from shardkv.wire.kv.frames import UNRECORDED_STATUSES, Status
+from shardkv.wire.sessions import MAX_SEQ_WINDOW
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 # The size limit of an error message, which may quote the request. gRPC's encoding can triple it, and a client

@@ -28,7 +28,6 @@ from shardkv.gateway.local_dialer import rejects_assertion
 from shardkv.gateway.principal import Principal
 from shardkv.gateway.retry_pacing import Obstacle, RetryPacer
 from shardkv.raft.errors import RaftError
-from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
 from shardkv.server.throttle import MAX_DEADLINE_SHARE, SHORT_WAIT_SECONDS
 from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, parse_reply, reject, retry_after
@@ -37,6 +36,7 @@ from shardkv.wire.kv.frames import FIRST_BUSY, GET, NO_SESSION, RANGE_BACK, Limi
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES, pack_single, unpack_single_result
 from shardkv.wire.kv.versions import frame_version
 from shardkv.wire.rpc.fairness import OWNER
+from shardkv.wire.sessions import MAX_SEQ_WINDOW
 from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
 from shardkv.wire.util.read_meter import report_read_bytes
@@ -290,7 +290,7 @@ class _Execution:
         self._method = method
         self._identity = identity
         self._tag = call.tag if method == WRITE else b""
-        # Unless the caller has stated when it issued its writes, they are issued now (`raft/sessions.py`).
+        # Unless the caller has stated when it issued its writes, they are issued now (`wire/sessions.py`).
         self._issued_ms = identity.issued_ms
         if not self._issued_ms and method == WRITE:
             self._issued_ms = executor.now_ms()

@@ -7,7 +7,7 @@ So the gateway sends the request a second time, which works with controllers of 
 
 Each repetition by the caller may get a later issue time. It is still applied only once while its session lasts,
 because the controllers look for the recorded reply first. After that it counts as new, as a write without an
-issue time does (`raft/sessions.py`).
+issue time does (`wire/sessions.py`).
 """
 
 from collections.abc import Awaitable, Callable

@@ -25,10 +25,8 @@ from google.protobuf.message import DecodeError
 
 from shardkv.access.accounts import ACCOUNTS
 from shardkv.raft.errors import StorageError
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.relay.dialer import RelayingDialer
-from shardkv.raft.relay.request import SUPERVISOR_CALLS
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import (
@@ -45,10 +43,12 @@ from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checks
 from shardkv.shardctrler.nodes.timers import HeldTimers
 from shardkv.wire.calls import NOT_FOUNDED, Code, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.relayed_calls import SUPERVISOR_CALLS
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import NodeReport
 from shardkv.wire.util.backoff import delay_after
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 from shardkv_ops.node.abandonment import QUESTION, Channel, NoticeReceiver, ReplicaFiles, describe_abandonment
 from shardkv_ops.node.witness import Witness

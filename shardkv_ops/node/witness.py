@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from shardkv.raft.errors import StorageError
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, ok_reply, reject
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 from shardkv.wire.util.tasks import run_each
 from shardkv_ops.node.abandonment import (
     INVITATION,

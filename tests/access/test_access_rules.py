@@ -16,8 +16,6 @@ from shardkv.access.audit import AuditLog
 from shardkv.access.authorizer import AccessControl
 from shardkv.access.unary import login_in
 from shardkv.client import Login
-from shardkv.raft.integrity.checked_file import pack_file
-from shardkv.raft.relay.request import RelayedCall
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable, DataIsLost
@@ -31,8 +29,10 @@ from shardkv.wire.kv.transactions import Body, pack
 from shardkv.wire.kv.user_sessions import user_session
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchSegment, pack_poll, unpack_poll
 from shardkv.wire.rpc.handshake import UsersNotLoaded
+from shardkv.wire.rpc.relayed_calls import RelayedCall
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier, key_id
+from shardkv.wire.util.checked_file import pack_file
 from shardkv_ops.admin.access.tokens import new_token
 from shardkv_ops.process.serving.user_sources import _confirm_membership
 from tests.helpers.runners import run_with

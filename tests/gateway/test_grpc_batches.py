@@ -9,9 +9,9 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.batch import MAX_OPERATIONS, _identity_of_writes
 from shardkv.gateway.executor import WriteIdentity
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.writes import admission
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.sessions import MAX_SEQ_WINDOW
 from tests.gateway.grpc_world import (
     HERE,
     SESSION,

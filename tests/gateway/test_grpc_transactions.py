@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed
-from shardkv.raft.sessions import MAX_SEQ_WINDOW
+from shardkv.wire.sessions import MAX_SEQ_WINDOW
 from tests.gateway.grpc_world import (
     HERE,
     THERE,

@@ -10,7 +10,6 @@ import pytest
 
 from shardkv.raft import replica, transport, wal
 from shardkv.raft.catch_up.snapshot import SnapshotReceiver
-from shardkv.raft.integrity import checked_file
 from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.membership import reconfigure
 from shardkv.raft.protocol import elections, membership, replication
@@ -22,6 +21,7 @@ from shardkv.raft.protocol.ready import DeferredMessage, Outbox, Write
 from shardkv.raft.protocol.state import Leader, RaftState
 from shardkv.raft.wal import RecoveredLog
 from shardkv.storage import tables
+from shardkv.wire.util import checked_file
 from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import SimDirectory, SimFile
 

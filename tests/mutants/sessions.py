@@ -12,7 +12,6 @@ from shardkv.client.core.requests import ScanPager
 from shardkv.client.core.transport.batcher import Batcher
 from shardkv.client.core.transport.replies import ReplyHandler
 from shardkv.raft.protocol.clock import ReplicatedClock
-from shardkv.raft.sessions import SessionEntry
 from shardkv.server.reads.budget import Budget
 from shardkv.server.writes import admission
 from shardkv.shardctrler import history
@@ -25,6 +24,7 @@ from shardkv.storage.engine import Engine, WriteBatch
 from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import Section
+from shardkv.wire.sessions import SessionEntry
 
 
 def sessions_expire_by_their_creation(patch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,6 @@ from shardkv.client._sync.transactions import Transaction
 from shardkv.client.core.operation_table import OperationTable
 from shardkv.client.core.operations import TransactionOperation
 from shardkv.client.txn.buffer import TransactionBuffer
-from shardkv.raft.sessions import SessionEntry
 from shardkv.server import transaction_recovery
 from shardkv.server.participant_client import ParticipantClient, Request
 from shardkv.shardctrler.access.accounts import User
@@ -25,6 +24,7 @@ from shardkv.state.txn.single_group import SingleGroupTransactions
 from shardkv.state.writes import FrameWriter
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.transactions import Body, ParticipantStatus
+from shardkv.wire.sessions import SessionEntry
 
 
 def a_retried_transaction_is_done_anew(patch: pytest.MonkeyPatch) -> None:

@@ -5,8 +5,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.raft.protocol.clock import SLEW
-from shardkv.raft.sessions import MAX_AHEAD_MS, SessionClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.wire.sessions import MAX_AHEAD_MS, SessionClock
 from shardkv_ops.observe.diagnosing.diagnosis import problems
 from tests.helpers.cases import cases, examples
 from tests.raft.manual_clocks import START_MS, Clocks

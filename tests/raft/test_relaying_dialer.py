@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 from shardkv.raft.relay.dialer import GRACE_SECONDS
-from shardkv.raft.relay.request import RELAY
 from shardkv.wire.calls import Unreachable
+from shardkv.wire.rpc.relayed_calls import RELAY
 from tests.sim.world import in_world
 
 

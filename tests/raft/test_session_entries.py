@@ -4,7 +4,7 @@ from itertools import combinations
 
 import pytest
 
-from shardkv.raft.sessions import MAX_AHEAD_MS, SessionClock, SessionEntry, used_ms_of
+from shardkv.wire.sessions import MAX_AHEAD_MS, SessionClock, SessionEntry, used_ms_of
 
 TTL_MS = 100
 NOW_MS = 1000

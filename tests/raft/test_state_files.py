@@ -5,7 +5,6 @@ from random import Random
 import pytest
 
 from shardkv.raft.errors import CorruptState, StorageError
-from shardkv.raft.integrity.checked_file import MAX_VERSION, UnsupportedVersion, pack_file, unpack_file
 from shardkv.raft.machine import (
     FORMAT_VERSION,
     MAGIC,
@@ -17,6 +16,7 @@ from shardkv.raft.machine import (
     check_level,
 )
 from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.wire.util.checked_file import MAX_VERSION, UnsupportedVersion, pack_file, unpack_file
 from tests.sim.checks.raft_files import check_state, pack_state
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time

@@ -12,10 +12,10 @@ import pytest
 
 from shardkv.raft import wal
 from shardkv.raft.errors import CorruptLog, WrongDirectory
-from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.integrity.extent import EXTENT_FILE
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import BATCH_HEADER, SEGMENT_HEADER, RecoveredLog, open_wal, read_log
+from shardkv.wire.util.checked_file import pack_file
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time
 

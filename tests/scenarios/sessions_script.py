@@ -10,10 +10,10 @@ from shardkv.client.core.operations import DETACHED, Operation, Session
 from shardkv.client.core.requests import pack_increment
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.raft.sessions import SessionEntry
 from shardkv.state import commands, layout
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
+from shardkv.wire.sessions import SessionEntry
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, learn, member, value_at
 

@@ -6,13 +6,13 @@ from itertools import product
 
 import pytest
 
-from shardkv.raft.relay.request import FORWARD, RELAY, RelayedCall
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.locating.whereabouts import poll_groups
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, parse_reply
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, pack_prepare
+from shardkv.wire.rpc.relayed_calls import FORWARD, RELAY, RelayedCall
 from tests.helpers.waiting import eventually
 from tests.server.migration.migrations import freeze, state_at
 from tests.sim.world import World, in_world

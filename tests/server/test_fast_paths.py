@@ -17,7 +17,6 @@ import pytest
 from shardkv.raft.errors import Busy
 from shardkv.raft.protocol.bulk import MIN_BULK_BYTES
 from shardkv.raft.replica import Replica
-from shardkv.raft.sessions import with_used_ms
 from shardkv.server.group import GroupServer
 from shardkv.server.reads.path import MAX_READS
 from shardkv.server.recovery.gate import CLOSED
@@ -29,6 +28,7 @@ from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import SectionStatus, Status
 from shardkv.wire.kv.key_ranges import EVERY_KEY
+from shardkv.wire.sessions import with_used_ms
 from tests.server.random_frames import (
     HOUR_MS,
     KEYS,

@@ -7,13 +7,13 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionClock, SessionEntry, used_ms_of
 from shardkv.server.migration.sessions import date_kept_sessions, with_target_dates
 from shardkv.server.migration.shard_copy import Chunk
 from shardkv.state import commands, layout
 from shardkv.state.codec import items_of, put_items
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import APPEND
+from shardkv.wire.sessions import DEFAULT_TTL_MS, SessionClock, SessionEntry, used_ms_of
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.gateway.grpc_world import FrontEnd, identity, service_at
 from tests.sim.environment.virtual_time import in_virtual_time

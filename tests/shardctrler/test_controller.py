@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv import shardkv_pb2 as kv
-from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionEntry
 from shardkv.shardctrler import history, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
@@ -19,6 +18,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.sessions import DEFAULT_TTL_MS, SessionEntry
 from shardkv.wire.util.steps import run_at_once
 from tests.doubles import dialer_double
 from tests.doubles.dialling import Scripted, gone

@@ -9,12 +9,12 @@ from random import Random
 import pytest
 
 from bench.controllers.state import apply, join_of, next_entry
-from shardkv.raft.integrity.checked_file import pack_file, pack_file_in_steps, unpack_file, unpack_file_in_steps
 from shardkv.raft.protocol.messages import Entry
 from shardkv.shardctrler import codec, nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.history import MapHistory
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
+from shardkv.wire.util.checked_file import pack_file, pack_file_in_steps, unpack_file, unpack_file_in_steps
 from shardkv.wire.util.proto_fields import pack_field, unpack_field
 from shardkv.wire.util.steps import BYTES_PER_STEP, ITEMS_PER_STEP, map_batches, run_at_once
 from tests.shardctrler.machines import SHARDS, fresh, large_machine, split

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from shardkv.raft.relay.request import RelayedCall
 from shardkv.shardctrler.nodes.links import find_missing_link
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.relayed_calls import RelayedCall
 from tests.sim.loop import run
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console

@@ -6,11 +6,11 @@ from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.replica import Replica
-from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.server.group import GroupServer
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.sessions import DEFAULT_TTL_MS
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.network import NetworkFaults, SimTransport

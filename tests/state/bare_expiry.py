@@ -3,13 +3,13 @@
 from random import Random
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionClock
 from shardkv.state import layout
 from shardkv.state.expiry import MAX_TICK_MS, ROUNDING_MS, Expiry
 from shardkv.state.ownership import Ownership, ShardDescriptor, State
 from shardkv.state.values import ValueBatch
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.sessions import DEFAULT_TTL_MS, SessionClock
 from tests.sim.environment.disk import SimDisk
 
 

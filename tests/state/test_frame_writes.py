@@ -2,7 +2,6 @@
 
 import pytest
 
-from shardkv.raft.sessions import DEFAULT_TTL_MS, MAX_SEQ_WINDOW
 from shardkv.state import commands, layout, writes
 from shardkv.state.txn.lock_table import deadline_range
 from shardkv.wire.kv import frames
@@ -10,6 +9,7 @@ from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE_RANGE, EXPIRE, NO_SESSION, SectionStatus, Status
 from shardkv.wire.kv.transactions import Body, fingerprint_of_pairs
 from shardkv.wire.kv.ttl import pack_ttl
+from shardkv.wire.sessions import DEFAULT_TTL_MS, MAX_SEQ_WINDOW
 from tests.state.driven_machine import (
     LOSE_LEFT,
     MAX_VALUE_BYTES,

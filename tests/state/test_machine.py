@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.raft.sessions import SessionClock, SessionEntry
 from shardkv.shardctrler.shard_map import Change, Move, Split
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
@@ -14,6 +13,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, INCR, PUT, TRANSACT, Status
 from shardkv.wire.kv.transactions import Body, fingerprint_of_pairs, pack
+from shardkv.wire.sessions import SessionClock, SessionEntry
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, LOST, ONE, TWO, entry, learn, member, write
 

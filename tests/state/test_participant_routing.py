@@ -2,7 +2,6 @@
 
 import pytest
 
-from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.state import layout
 from shardkv.state.ownership import State
 from shardkv.state.txn import fast_path, participant
@@ -10,6 +9,7 @@ from shardkv.state.txn.single_group import RANGE_COST_BYTES
 from shardkv.state.write_context import BAD_OPERATION, FRAME_BYTES, NOT_ANSWERED, WRONG_SHARD
 from shardkv.wire.kv.frames import NO_SESSION, PREPARE, PREPARE_FULL
 from shardkv.wire.kv.transactions import ParticipantStatus, ResolveAction
+from shardkv.wire.sessions import DEFAULT_TTL_MS
 from tests.state.bare_transactions import (
     COMMITTED,
     EXPIRED,

@@ -2,12 +2,12 @@
 
 import pytest
 
-from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionEntry
 from shardkv.shardctrler.shard_map import Merge, Split
 from shardkv.state import commands, deduplication, layout
 from shardkv.state.machine import SWEEP_INTERVAL_MS
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import APPEND, Status
+from shardkv.wire.sessions import DEFAULT_TTL_MS, SessionEntry
 from tests.state.driven_machine import GAIN_LEFT, LOSE_LEFT, SESSION, DrivenMachine, put
 
 PAGE = 4

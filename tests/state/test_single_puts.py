@@ -4,7 +4,6 @@ from random import Random
 
 import pytest
 
-from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
@@ -13,6 +12,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import APPEND, DELETE, NO_SESSION, PUT, WITH_TTL
 from shardkv.wire.kv.ttl import pack_with_ttl
+from shardkv.wire.sessions import MAX_SEQ_WINDOW
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import ONE, TWO, entry, learn, member
 

@@ -16,7 +16,6 @@ from shardkv import shardkv_pb2 as kv
 from shardkv.client.errors import SessionExpired
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
-from shardkv.raft.sessions import SessionClock, SessionEntry
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.shard_map import Change, Group, Merge, Move, Split
 from shardkv.state import commands, layout
@@ -29,6 +28,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, NO_SESSION, PUT, Status
+from shardkv.wire.sessions import SessionClock, SessionEntry
 from tests.helpers.cases import cases, examples
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world

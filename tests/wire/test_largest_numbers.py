@@ -12,7 +12,6 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.wire.kv import frames
@@ -43,6 +42,7 @@ from shardkv.wire.kv.transactions import (
     pack_prepare,
     pack_resolve,
 )
+from shardkv.wire.sessions import SessionEntry
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.sim.environment.disk import SimDisk
 

@@ -23,6 +23,7 @@ Special cases:
     message_size.py         turns a request or a reply that is too large for a message into an error
     partial_replies.py      lets a long poll send results while it goes on
     held_calls.py           keeps the calls that a server holds back from blocking their stream
+    relayed_calls.py        the format of a call that goes around a broken link (`raft/relay/`)
     handoff.py              passes gRPC connections from a node to its replicas
     ready_connection.py     replies to a readiness or liveness probe
     abandoned_replicas.py   keeps a client from returning to the replicas that a recovery has abandoned

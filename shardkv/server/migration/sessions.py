@@ -1,6 +1,6 @@
 """Adjusts the dates of the session entries in the chunks of a shard migration.
 
-A session entry expires by the time of the group that has it (`raft/sessions.py`), and the times of two groups
+A session entry expires by the time of the group that has it (`wire/sessions.py`), and the times of two groups
 may be hours apart. So an entry must arrive with at least the lifetime that it had left. It does not get a whole
 new one, or it would never expire in a shard that keeps moving.
 
@@ -11,10 +11,10 @@ every release store the same.
 from collections.abc import Callable
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.sessions import SessionClock, used_ms_of, with_used_ms
 from shardkv.server.migration.shard_copy import Chunk
 from shardkv.state import layout
 from shardkv.state.codec import Items, items_of, put_items
+from shardkv.wire.sessions import SessionClock, used_ms_of, with_used_ms
 
 
 def date_kept_sessions(items: Items, clock: SessionClock) -> None:

@@ -12,7 +12,6 @@ from typing import cast
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, SnapshotMeta
-from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler.shard_map import Group
 from shardkv.state import commands, layout
 from shardkv.state.digests import ABOVE_ALL
@@ -25,6 +24,7 @@ from shardkv.storage.engine import Engine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.scratch_database import Partition
 from shardkv.wire.kv.transactions import ParticipantList
+from shardkv.wire.sessions import SessionEntry
 from shardkv_addons.backup import release_0_1
 from shardkv_addons.backup.history.archive import ArchivedGroup
 from shardkv_addons.backup.history.consistent_cut import Handover, ParticipantId, handover_in, is_command

@@ -16,7 +16,7 @@ informs.
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from shardkv.raft.protocol.handover import DESCRIPTIONS, Reason
+from shardkv.wire.handover_reasons import DESCRIPTIONS, Reason
 from shardkv.wire.status import (
     GaveWay,
     LinkStatus,

@@ -1,7 +1,7 @@
 """Service discovery for the controllers: keeps a process's list of their addresses up to date, and caches it on
 disk for the next start.
 
-The file `controllers` is a checksummed file (`raft/integrity/checked_file.py`) with JSON: "addresses" is the
+The file `controllers` is a checksummed file (`wire/util/checked_file.py`) with JSON: "addresses" is the
 last known list, and "configured" is the value of `--controllers` at that time. The file is only a cache. If it
 is missing or corrupt, the replica starts with `--controllers`, and queries the other replicas of its group if
 that fails. If `--controllers` has changed since the file was written, the replica tries the option's addresses
@@ -16,12 +16,12 @@ import json
 import logging
 from collections.abc import Sequence
 
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.replica import Replica, all_addresses, voters
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 
 log = logging.getLogger("shardkv.process.directory.controller_addresses")
 

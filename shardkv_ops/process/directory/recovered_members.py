@@ -2,7 +2,7 @@
 
 A node does not read its replicas' logs, but it must know which replicas `shardkv recover` has abandoned
 (`node/abandonment.py`). So a replica whose membership lists any keeps a copy of that membership in a
-checksummed file (`raft/integrity/checked_file.py`). The command writes the first copy, and the replica all
+checksummed file (`wire/util/checked_file.py`). The command writes the first copy, and the replica all
 later ones.
 
 The file is written after the log, so it may lag, but never names a replica that was not abandoned.
@@ -12,11 +12,11 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.nodes.options import REINSTATED
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 from shardkv_ops.process.file_names import ABANDONED, RECOVERED_MEMBERS
 
 log = logging.getLogger("shardkv.process.directory.recovered_members")

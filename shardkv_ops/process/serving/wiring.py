@@ -25,7 +25,6 @@ from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.monitoring.disk_monitor import monitor_disk_space
 from shardkv.raft.protocol.messages import Envelope, NodeId, Term
 from shardkv.raft.relay.dialer import RelayingDialer
-from shardkv.raft.relay.request import GROUP_CALLS
 from shardkv.raft.replica import Replica, ReplicaOptions
 from shardkv.server.group import GroupServer
 from shardkv.server.host import GroupHost
@@ -41,6 +40,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.relayed_calls import GROUP_CALLS
 from shardkv.wire.util.files import sync_directory
 from shardkv_ops.process.directory import controller_addresses, recovered_members
 from shardkv_ops.process.directory.identity import Identity

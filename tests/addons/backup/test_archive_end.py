@@ -14,10 +14,10 @@ from unittest import mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler.shard_map import Change, Group, Move
 from shardkv.state import commands, layout
 from shardkv.wire.kv.transactions import ResolveAction
+from shardkv.wire.sessions import SessionEntry
 from shardkv.wire.util.text import format_time
 from shardkv_addons.backup.archiving.watermarks import EMPTY
 from shardkv_addons.backup.history.archive import Watermark, watermark_name

@@ -8,7 +8,6 @@ import pytest
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.core.operations import DETACHED, Operation
-from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler import planner
 from shardkv.state import commands
@@ -19,6 +18,7 @@ from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, EXPIRE, PUT, Limits, S
 from shardkv.wire.kv.snapshots import Action
 from shardkv.wire.kv.transactions import TWO_PHASE_KINDS, Body, fingerprint_of_pairs
 from shardkv.wire.kv.versions import ANY_VERSION, pack_if_version
+from shardkv.wire.sessions import MAX_SEQ_WINDOW
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import DONE, LOST, OneGroup, operations
 from tests.client.two_shards import HIGH, LOW, separate_shards

@@ -8,11 +8,11 @@ import pytest
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown
 from shardkv.gateway.idempotent import transact
-from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.reads import validation
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import APPEND, NO_SESSION, PREPARE, Status
 from shardkv.wire.kv.transactions import Body
+from shardkv.wire.sessions import MAX_SEQ_WINDOW
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import DONE, LATE, LOST, MUTE, Fate, OneGroup, operations
 from tests.client.two_shards import HIGH, LOW, separate_shards

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
-from shardkv.raft.sessions import DEFAULT_TTL_MS
+from shardkv.wire.sessions import DEFAULT_TTL_MS
 
 MARGIN = 1.05
 

@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 from cryptography import x509
 
-from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.wire.util.checked_file import pack_file
 from shardkv_ops.cli.main import main
 from shardkv_ops.local.ports import free_port_base
 from shardkv_ops.node import machine

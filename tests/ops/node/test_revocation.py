@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION
-from shardkv.raft.integrity.checked_file import unpack_file
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.testing import SHARDKV
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login
+from shardkv.wire.util.checked_file import unpack_file
 from shardkv_ops.local.ports import free_port_base
 from shardkv_ops.observe.collecting.node_reports import fetch_node_report
 from tests.helpers.waiting import until

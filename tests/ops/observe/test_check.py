@@ -13,11 +13,11 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler.shard_map import Config
 from shardkv.state import layout
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.calls import Code, parse_reply, reject
+from shardkv.wire.sessions import SessionEntry
 from shardkv_ops.observe.collecting.consistency_check import (
     CheckNotStarted,
     GroupCheck,

@@ -18,7 +18,6 @@ from shardkv.raft.catch_up.snapshot import (
     SnapshotSource,
     StreamOptions,
 )
-from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import FORMAT_VERSION, MAGIC, META, STATE_FILE, InMemoryMachine
 from shardkv.raft.membership.reconfigure import reconfigure
@@ -32,6 +31,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import Engine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
+from shardkv.wire.util.checked_file import pack_file
 from tests.sim import loop
 from tests.sim.checks.raft_files import check_state
 from tests.sim.environment.disk import SimDisk

@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from shardkv.raft.errors import CorruptLog, CorruptState
-from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.integrity.corruption import (
     BACKOFF_SECONDS,
     CORRUPTION_FILE,
@@ -23,6 +22,7 @@ from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE, StateFile
 from shardkv.raft.monitoring.status import corruption_status
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.wal import open_wal
+from shardkv.wire.util.checked_file import pack_file
 from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time

@@ -9,13 +9,13 @@ import pytest
 
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.integrity.extent import EXTENT_FILE, RECORD_SECONDS, Extent, segment_name
 from shardkv.raft.integrity.salvage import salvage_log
 from shardkv.raft.membership.recover import force_single_voter
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Position, SnapshotMeta
 from shardkv.raft.wal import open_wal, read_log
+from shardkv.wire.util.checked_file import pack_file, unpack_file
 from tests.sim.environment.disk import SimDirectory, SimDisk, last_batch
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.faults import log_damage

@@ -16,11 +16,11 @@ from shardkv.raft.monitoring.disk_monitor import (
     monitor_disk_space,
 )
 from shardkv.raft.monitoring.status import pace_status, raft_stats, status
-from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import TimeoutNow
 from shardkv.raft.protocol.pace import Handover, PaceOptions
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Hooks, committed_voters, has_space_for
+from shardkv.wire.handover_reasons import Reason
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.protocol.bare import TICK, set_progress
 from tests.raft.scripted_replica import (

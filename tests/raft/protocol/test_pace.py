@@ -9,11 +9,11 @@ from click.testing import CliRunner
 from shardkv.raft import transport
 from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.bulk import MIN_BULK_BYTES, BulkTraffic
-from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVote, RequestVoteReply, TimeoutNow
 from shardkv.raft.protocol.ready import DriverHealth
 from shardkv.raft.protocol.state import Candidate
 from shardkv.raft.protocol.waits import RoundTrips, Wait
+from shardkv.wire.handover_reasons import Reason
 from shardkv_ops.cli.run import serve
 from tests.raft.protocol.bare import TICK, Core
 from tests.raft.protocol.judged_leader import Judged, count_probes, record

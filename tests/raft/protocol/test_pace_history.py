@@ -5,8 +5,8 @@ from math import inf
 import pytest
 
 from shardkv.raft.protocol.bulk import HEALTHY_BYTES_PER_SECOND
-from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.ready import DriverHealth
+from shardkv.wire.handover_reasons import Reason
 from tests.raft.protocol.bare import TICK
 from tests.raft.protocol.judged_leader import Judged, count_probes
 from tests.raft.protocol.roles import acknowledge_all

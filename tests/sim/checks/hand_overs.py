@@ -22,7 +22,6 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.sessions import used_ms_of, with_used_ms
 from shardkv.shardctrler.shard_map import overlap
 from shardkv.state import layout
 from shardkv.state.expiry import MAX_TICK_MS
@@ -32,6 +31,7 @@ from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.state.txn.participant import Participant
 from shardkv.state.values import value_in, version_in
 from shardkv.wire.kv.ttl import COARSE_MIN_MS
+from shardkv.wire.sessions import used_ms_of, with_used_ms
 from tests.sim.loop import world_time
 
 CONTROLLERS = 0

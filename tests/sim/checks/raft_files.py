@@ -1,9 +1,9 @@
 """Shortcuts for building and inspecting a replica's files, which the product itself does not need."""
 
-from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.machine import FORMAT_VERSION, MAGIC, META, InMemoryMachine, _unpack_state_in_steps
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.wal import Wal
+from shardkv.wire.util.checked_file import pack_file
 from shardkv.wire.util.steps import run_at_once
 
 

@@ -6,11 +6,11 @@ It has no log. An election or a change of the members takes no time.
 import json
 
 from shardkv.raft.protocol.membership import majority
-from shardkv.raft.relay.request import FORWARD, PROBE
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.rpc.relayed_calls import FORWARD, PROBE
 from shardkv.wire.status import ReplicaStatus
 from tests.sim.large.reports import Reporter
 

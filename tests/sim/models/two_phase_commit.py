@@ -1,7 +1,7 @@
 """A small model of two-phase commit across groups, with every fault except those inside Raft.
 
 The rules are production code: the participant and its lock table (`shardkv/state/txn/participant.py`),
-session entries and replicated time (`raft/sessions.py`), and the coordinator's decisions
+session entries and replicated time (`wire/sessions.py`), and the coordinator's decisions
 (`client/core/commit/participants.py`). One log entry is one call here. A shard moves atomically, with its
 session entries and participants, because that is how a migration looks to clients. Everything else uses
 messages that may be delayed, duplicated or lost. `tx_walk.py` chooses the steps.
@@ -17,7 +17,6 @@ from math import inf
 from random import Random
 
 from shardkv.client.core.commit.participants import Attempt, Decision, PartSession, span_of, split_to_fit
-from shardkv.raft.sessions import SessionClock, SessionEntry
 from shardkv.shardctrler.shard_map import KeyRange, overlap
 from shardkv.state.txn.participant import (
     Participant,
@@ -39,6 +38,7 @@ from shardkv.wire.kv.transactions import (
     unpack_participant_reply,
     unresolved_start,
 )
+from shardkv.wire.sessions import SessionClock, SessionEntry
 from tests.check.serializability import Appended, Outcome
 
 KEYS = [b"a", b"b", b"c", b"d", b"e", b"f"]

@@ -11,10 +11,10 @@ from math import inf
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import EntryKind
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.relay.request import FORWARD, RelayedCall
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.wire.calls import Code
+from shardkv.wire.rpc.relayed_calls import FORWARD, RelayedCall
 from tests.sim.loop import world_time
 from tests.sim.nodes.machine import host_of
 from tests.sim.processes import CONTROLLER

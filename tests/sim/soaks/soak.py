@@ -23,13 +23,13 @@ from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.replica import LEASE_SECONDS
-from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.reports import load_reports
 from shardkv.shardctrler.balance.modes import OFF, ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import shard_load as work_of_shards
+from shardkv.wire.sessions import DEFAULT_TTL_MS
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
 from tests.sim.checks.connected_holders import ConnectedHolders

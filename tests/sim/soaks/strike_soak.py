@@ -15,7 +15,7 @@ from random import Random
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import ClerkClosed
-from shardkv.raft.sessions import DEFAULT_TTL_MS
+from shardkv.wire.sessions import DEFAULT_TTL_MS
 from tests.sim import loop
 from tests.sim.checks.connected_holders import ConnectedHolders
 from tests.sim.checks.membership_rules import check_membership

@@ -5,12 +5,12 @@ from collections import Counter
 
 import pytest
 
-from shardkv.raft.sessions import used_ms_of, with_used_ms
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.state.codec import items_of, put_items
 from shardkv.state.values import HEADER, HEADER_BYTES, MARKER
 from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
+from shardkv.wire.sessions import used_ms_of, with_used_ms
 from tests.sim import loop
 from tests.sim.checks.hand_overs import HandOvers
 from tests.sim.faults.holds import Decisions, Place

@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.relay import service
-from shardkv.raft.relay.request import RELAYED_CALLS, SUPERVISOR_CALLS
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.wire.rpc.relayed_calls import RELAYED_CALLS, SUPERVISOR_CALLS
 from shardkv_ops.node.agent import NodeAgent
 from shardkv_ops.node.supervisor import _DenialAsFailure
 from tests.sim.nodes.node_world import REPLACE_AFTER, with_nodes

@@ -1,4 +1,4 @@
-"""The reasons for which a slow leader gives way (`pace.py`), as logs, statuses and metrics name them."""
+"""Why a slow leader gives way (`raft/protocol/pace.py`), as statuses and metrics name them."""
 
 from enum import StrEnum
 
