@@ -20,18 +20,27 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.message_checks import MAX_MEMBERS
 from shardkv.raft.protocol.messages import MAX_NODE, NodeId
 from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES, Replica
-from shardkv.wire.calls import WITHOUT_SIZES, Code, HandshakeFailed, Unreachable, ok_reply, reject
+from shardkv.wire.calls import (
+    QUERY_INCARNATION,
+    Code,
+    HandshakeFailed,
+    Unreachable,
+    ok_reply,
+    reject,
+)
 from shardkv.wire.rpc.interface import Dialer
-from shardkv.wire.rpc.status import StatusRejected, fetch_status, request_status
+from shardkv.wire.rpc.status import (
+    MEMBER_TIMEOUT_SECONDS,
+    StatusRejected,
+    fetch_member_status,
+    request_status,
+)
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.address import check_user_address, split_address
 from shardkv.wire.util.bounded_json import parse_json
 
 MAX_MEMBERS_BYTES = 1 << 20  # This limits the size of a membership change request.
-QUERY_INCARNATION = "ask"  # In place of an incarnation, this value makes the leader query the replica for it.
-# The timeout of a status request to a new member.
-STATUS_TIMEOUT_SECONDS = 2.0
 MEMBER_KEYS = ("voters", "learners")
 CHANGE_TIMEOUT_SECONDS = 30.0  # The timeout of one attempt to change the membership.
 
@@ -119,7 +128,7 @@ async def _query_incarnation(dialer: Dialer, gid: int, node: str, address: str) 
     try:
         split_address(address)
         status = await request_status(
-            dialer, address, "kv.status" if gid else "ctl.status", STATUS_TIMEOUT_SECONDS
+            dialer, address, "kv.status" if gid else "ctl.status", MEMBER_TIMEOUT_SECONDS
         )
     except (HandshakeFailed, StatusRejected) as error:
         raise IncarnationUnavailable(f"{address} rejected the request for its disk ID: {error}") from None
@@ -130,22 +139,13 @@ async def _query_incarnation(dialer: Dialer, gid: int, node: str, address: str) 
     return status.disks.incarnation
 
 
-async def _status_of(dialer: Dialer, gid: int, address: str) -> ReplicaStatus | None:
-    method, request = ("kv.status", WITHOUT_SIZES) if gid else ("ctl.status", b"")
-    return await fetch_status(dialer, address, method, STATUS_TIMEOUT_SECONDS, request)
-
-
-async def supported_level(dialer: Dialer, gid: int, address: str) -> int | None:
-    """Return the newest feature level of the process at `address`, or None if it reports no status."""
-    status = await _status_of(dialer, gid, address)
-    return status.knows_level if status else None
-
-
 async def _check_levels(
     dialer: Dialer, gid: int, level: int, members: Mapping[NodeId, str], may_be_silent: Container[NodeId] = ()
 ) -> list[ReplicaStatus]:
     """Return the members' statuses. Raises ValueError if one does not know `level`, or Busy if it is silent."""
-    statuses = await asyncio.gather(*(_status_of(dialer, gid, address) for address in members.values()))
+    statuses = await asyncio.gather(
+        *(fetch_member_status(dialer, gid, address) for address in members.values())
+    )
     for (node, address), status in zip(members.items(), statuses, strict=True):
         if status is None and node not in may_be_silent:
             raise Busy(f"the leader gets no reply from {address}, and must check its version first")

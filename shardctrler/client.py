@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, Message
 
-from shardkv.raft.protocol.clock import EstimatedClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
 from shardkv.shardctrler.codec import decode_change, decode_config, group_from_pb, groups_from_pb
@@ -37,6 +36,7 @@ from shardkv.wire.calls import (
     parse_reply,
     without_retry_after,
 )
+from shardkv.wire.estimated_clock import EstimatedClock
 from shardkv.wire.rpc import attempts
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, count_machines
 from shardkv.wire.rpc.interface import Dialer

@@ -6,7 +6,8 @@
 - `security/`: authentication by shared secret or mutual TLS, and the rotation of secrets and certificates.
 - `kv/`: the binary formats of key-value requests: frames, transactions, TTLs and watches.
 - `util/`: small utilities that the client and the servers share.
-- `sessions.py`: client sessions, by which a state machine recognizes a retried write.
+- `sessions.py`: client sessions, by which a state machine recognizes a retried write. A client dates its writes
+  by `estimated_clock.py`.
 - `status.py`, `brief_status.py` and `handover_reasons.py`: the fields of a replica's status.
 
 It may import `wire/`.

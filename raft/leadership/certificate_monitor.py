@@ -15,13 +15,15 @@ from dataclasses import replace
 
 from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.node import Node
+from shardkv.raft.replica import Replica
 from shardkv.wire.security.tls import POLL_SECONDS as RELOAD_SECONDS
 
 log = logging.getLogger(__name__)
 
 
-async def monitor_certificate(node: Node, seconds_left: Callable[[], float]) -> None:
+async def monitor_certificate(replica: Replica, seconds_left: Callable[[], float]) -> None:
     """Run until the replica stops. `seconds_left` returns for how much longer clients can connect."""
+    node = replica.node
     while not node.stopped:
         seconds = seconds_left()
         # A certificate that ends before the process next looks for a renewal is as good as expired.

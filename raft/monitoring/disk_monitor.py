@@ -4,9 +4,9 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from shardkv.raft.disk import Volume
 from shardkv.raft.protocol.space import Space, classify_space
 from shardkv.raft.replica import Replica
+from shardkv.wire.util.volumes import Volume
 
 log = logging.getLogger(__name__)
 

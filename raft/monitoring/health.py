@@ -42,11 +42,6 @@ class GroupHealth:
     closed: frozenset[NodeId] = frozenset()
 
 
-def own_incarnation(replica: Replica) -> int:
-    """Return the incarnation of this replica's disk."""
-    return replica.node.disks.own
-
-
 def _replication(replica: Replica, node: NodeId, peer: Progress) -> Replication:
     snapshot = replica.node.snapshots.progress(node)
     bytes_left = None

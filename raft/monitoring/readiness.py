@@ -12,9 +12,7 @@ from shardkv.raft.errors import RaftError, Stopped
 from shardkv.raft.monitoring.health import REPLY_SECONDS
 from shardkv.raft.protocol.messages import NO_NODE
 from shardkv.raft.replica import Replica
-from shardkv.wire.calls import Code, ok_reply, reject
-
-ONLY_IF_VOTER = b"only-if-voter"  # With this payload, a replica that does not vote counts as ready.
+from shardkv.wire.calls import ONLY_IF_VOTER, Code, ok_reply, reject
 
 
 class ReplicaReadiness:

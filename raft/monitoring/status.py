@@ -62,7 +62,7 @@ def raft_stats(replica: Replica) -> RaftStats:
     )
 
 
-def status(replica: Replica) -> ReplicaStatus:
+def raft_status(replica: Replica) -> ReplicaStatus:
     """Return what `admin status` shows for a replica of a group or of the controller."""
     core = replica.core
     followers = {node: peer.health for node, peer in followers_of(core).items()}

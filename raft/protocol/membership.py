@@ -135,6 +135,10 @@ class Membership:
     def is_member(self, node: NodeId) -> bool:
         return self.is_voter(node) or node in self.learners
 
+    def addresses_of(self, nodes: frozenset[NodeId]) -> tuple[str, ...]:
+        """The addresses of these members, in the order of their IDs."""
+        return tuple(self.addresses[node] for node in sorted(nodes))
+
     def is_voter(self, node: NodeId) -> bool:
         return node in self.voters or node in self.outgoing
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from itertools import product
 from typing import Any
 
-from shardkv.raft.replica import Replica, all_addresses
+from shardkv.raft.replica import Replica
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable
 from shardkv.wire.rpc.candidates import Candidate
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
@@ -158,7 +158,7 @@ class RelayingDialer(ForwardingDialer):
     # ---- The caller's own replica, if it has one
 
     def _own_group(self) -> Sequence[str]:
-        return () if self._replica is None else all_addresses(self._replica)
+        return () if self._replica is None else self._replica.all_addresses()
 
     def _relays(self) -> list[str]:
         if self._replica is None:

@@ -1,6 +1,6 @@
 """The handlers with which a replica passes on the calls of others."""
 
-from shardkv.raft.replica import Replica, all_addresses
+from shardkv.raft.replica import Replica
 from shardkv.wire.calls import Code, Handler, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.relayed_calls import FORWARD, RELAYED_CALLS, RelayedCall
@@ -35,7 +35,7 @@ class Relay:
         _check_method(call)
         if not call.address:
             return ok_reply(await self._handle(call.method, call.payload))
-        if call.address not in all_addresses(self._replica):
+        if call.address not in self._replica.all_addresses():
             return reject(Code.RETRY, "the callee is not a member of this replica's group")
         last_hop = call._replace(address="").through(call.address, FORWARD)
         try:

@@ -7,12 +7,12 @@ others from calling it. The calls are ones that every release serves.
 import asyncio
 from collections.abc import Sequence
 
-from shardkv.raft.service import supported_level
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Callee, Monitor
 from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.wire.calls import Code, certificate_fault
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
+from shardkv.wire.rpc.status import supported_level
 
 
 async def call_back(dialer: Dialer, monitor: Monitor, callees: Sequence[Callee], options: NodeOptions) -> None:

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from google.protobuf.message import DecodeError
 
 from shardkv.raft.errors import NotLeader
-from shardkv.raft.monitoring.health import check_health, own_incarnation
+from shardkv.raft.monitoring.health import check_health
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import NodeTable
@@ -21,7 +21,7 @@ from shardkv.wire.rpc.retries import call_once
 async def report_members(replica: Replica, gid: Gid, level: int) -> pb.GroupReport:
     """The Raft part of a replica's report. Raises RaftError."""
     replica.check_running()
-    report = pb.GroupReport(gid=gid, replica=replica.id, incarnation=own_incarnation(replica), level=level)
+    report = pb.GroupReport(gid=gid, replica=replica.id, incarnation=replica.own_incarnation(), level=level)
     with suppress(NotLeader):
         health = await check_health(replica)
         membership = health.membership

@@ -23,10 +23,10 @@ from collections.abc import Awaitable, Callable
 
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.protocol.membership import has_quorum
-from shardkv.raft.replica import Replica, all_addresses
-from shardkv.raft.service import supported_level
+from shardkv.raft.replica import Replica
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
+from shardkv.wire.rpc.status import supported_level
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.backoff import next_delay
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -146,7 +146,7 @@ class LevelUpgrader:
     async def _poll(self) -> dict[str, int | None]:
         """The newest level of each member by its address, or None if it does not reply."""
         while True:
-            polled = all_addresses(self._replica)
+            polled = self._replica.all_addresses()
             levels = await asyncio.gather(*(supported_level(self._dialer, self._gid, at) for at in polled))
-            if polled == all_addresses(self._replica):  # Otherwise the members have changed meanwhile.
+            if polled == self._replica.all_addresses():  # Otherwise the members have changed meanwhile.
                 return dict(zip(polled, levels, strict=True))

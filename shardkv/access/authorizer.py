@@ -41,7 +41,6 @@ from shardkv.access.unary import (
     operations_of,
     permission_for,
 )
-from shardkv.raft.transport import RAFT_METHOD
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
@@ -51,6 +50,7 @@ from shardkv.wire.calls import (
     CALLS,
     GRPC_PERMISSIONS,
     NOT_CONFIRMED,
+    RAFT_METHOD,
     RETRYABLE_DENIALS,
     USERS_NOT_LOADED,
     WITHOUT_SIZES,

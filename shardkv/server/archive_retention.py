@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.raft.protocol.messages import Index
-from shardkv.raft.replica import Replica, all_addresses
+from shardkv.raft.replica import Replica
 from shardkv.server.log_readers import archived_index
 from shardkv.server.reports.group_report import BEYOND_ANY_LOG
 from shardkv.shardctrler.nodes.options import OPTIONS
@@ -38,7 +38,7 @@ class ArchiveRetention:
         self.is_archived = self._is_stored = FILE in replica.directory.names()
         # Each run of an archiver has a new id, so a later run looks like a second archiver.
         self._archivers = RetentionLeases(OPTIONS.archiver_seconds)
-        if not all_addresses(replica):
+        if not replica.all_addresses():
             replica.spawn(self._ask_after_joining())
 
     def record_read(self, request: pb.LogRequest) -> None:
@@ -63,7 +63,7 @@ class ArchiveRetention:
 
     async def _is_known_unarchived(self) -> bool:
         """Whether a controller replies, and nobody knows of an archiver. If one does, this records it."""
-        members = await self._statuses(all_addresses(self._replica), "kv.status", WITHOUT_SIZES)
+        members = await self._statuses(self._replica.all_addresses(), "kv.status", WITHOUT_SIZES)
         controllers = await self._statuses(self._controllers, "ctl.status", b"")
         archives = [status.backups["archive"] for status in controllers if "archive" in status.backups]
         if any(status.is_archived for status in members) or not all(each.is_forgotten for each in archives):

@@ -6,7 +6,7 @@ The same call halts shards for a reassignment. The users alone also go to a peer
 from collections.abc import Iterator, Sequence
 
 from shardkv.raft.errors import Busy
-from shardkv.raft.replica import Replica, voters
+from shardkv.raft.replica import Replica
 from shardkv.server.host import GroupHost
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.server.service import CallHandler, Service
@@ -39,7 +39,7 @@ class HoldingsService(Service):
         if halt.num:
             await self._halt(halt)
         machine = self._machine
-        reply = holdings(machine.ownership, machine.incarnation, voters(self._replica))
+        reply = holdings(machine.ownership, machine.incarnation, self._replica.voters())
         reply.accounts = self._host.users_copy()
         if machine.change_log.state.terms:  # The group has learned a rule, which may be an empty one.
             reply.retention.CopyFrom(machine.change_log.rule)

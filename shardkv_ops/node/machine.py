@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 
-from shardkv.raft.disk import RealDirectory, free_bytes
+from shardkv.raft.disk import RealDirectory
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.space import spare_bytes
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -18,6 +18,7 @@ from shardkv.shardctrler.nodes.state import describe_replica, directory_name
 from shardkv.wire.util.file_permissions import DIRECTORY_MODE, FILE_MODE
 from shardkv.wire.util.files import sync_directory
 from shardkv.wire.util.platform import die_with_parent
+from shardkv.wire.util.volumes import free_bytes
 from shardkv_ops.node.data_directory import HERE, DataDirectory
 from shardkv_ops.node.grpc_port import GrpcPort
 from shardkv_ops.node.options import WEB_OFFSET, SupervisorOptions, metrics_address

@@ -20,7 +20,6 @@ from collections.abc import Collection, Sequence
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.monitoring.readiness import ONLY_IF_VOTER
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
@@ -28,7 +27,7 @@ from shardkv.shardctrler.nodes.names import id_of
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.shortages import find_shortages
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica
-from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.calls import ONLY_IF_VOTER, Code, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.util.shield import shielded

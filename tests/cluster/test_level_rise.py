@@ -8,7 +8,6 @@ from unittest import mock
 
 import pytest
 
-from shardkv.raft.replica import voters
 from shardkv.server import feature_levels
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient
@@ -67,7 +66,7 @@ class Upgrade:
         server.status = status_of_release
         if is_upgraded and isinstance(server, ControllerServer):
             client = ControllerClient(server.controllers, dialer, Random(0))
-            view = ControllerView(client, dialer, lambda: server.machine.config, partial(voters, replica))
+            view = ControllerView(client, dialer, lambda: server.machine.config, replica.voters)
             replica.spawn(level_raiser.LevelRaiser(server, dialer, view.overview).run())
         return server
 

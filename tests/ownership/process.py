@@ -15,6 +15,7 @@ from typing import NamedTuple
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.raft.replica import Replica
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Code, Unreachable, parse_reply
 from shardkv.wire.rpc.interface import Dialer
@@ -82,6 +83,9 @@ class Process(Dialer):
 
     is_leader = True
     term = 1
+    voters, committed_voters = Replica.voters, Replica.committed_voters
+    all_addresses, has_space_for = Replica.all_addresses, Replica.has_space_for
+    last_log_index, unapplied_commands = Replica.last_log_index, Replica.unapplied_commands
     backlog = SimpleNamespace(size_bytes=0, has_lagging_reader=False, leases=SimpleNamespace(positions=dict))
 
     def __init__(self, state):

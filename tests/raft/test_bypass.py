@@ -19,7 +19,8 @@ from shardkv.raft.protocol.messages import (
     InstallSnapshot,
     Message,
 )
-from shardkv.raft.transport import RAFT_METHOD, TcpTransport, encode_batch
+from shardkv.raft.transport import TcpTransport, encode_batch
+from shardkv.wire.calls import RAFT_METHOD
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES, STALLED_CLIENT_SECONDS

@@ -5,7 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from shardkv.raft.disk import SCARCE_INODES, RealDirectory
+from shardkv.raft.disk import RealDirectory
+from shardkv.wire.util.volumes import SCARCE_INODES
 
 MIB = 1 << 20
 

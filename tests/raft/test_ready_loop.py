@@ -396,7 +396,7 @@ async def test_an_arriving_message_is_useful_unless_its_term_is_older(term, is_u
 @in_virtual_time
 async def test_a_leader_reports_an_expiring_certificate_before_it_gives_way(seconds_left, is_closed, gives_way):
     async with as_leader() as script:
-        await started(monitor_certificate(script.node, lambda: seconds_left))
+        await started(monitor_certificate(script.replica, lambda: seconds_left))
         assert script.core.health.closed_to_clients == is_closed
         assert bool(script.take(TimeoutNow)) == gives_way
 

@@ -6,7 +6,8 @@ from dataclasses import replace
 import pytest
 
 from shardkv.raft.protocol.messages import NO_NODE, AppendReply, Envelope, TimeoutNow
-from shardkv.raft.transport import MAX_REPLY_STREAMS, RAFT_METHOD, TcpTransport, decode_batch, encode_batch
+from shardkv.raft.transport import MAX_REPLY_STREAMS, TcpTransport, decode_batch, encode_batch
+from shardkv.wire.calls import RAFT_METHOD
 from shardkv.wire.security.auth import Caller, Member
 from tests.raft.envelopes import HEARTBEAT, THREE
 from tests.sim.environment.virtual_time import in_virtual_time

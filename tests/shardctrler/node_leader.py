@@ -1,7 +1,6 @@
 """The controllers' leader of a scene (`node_scenes.py`), with the real service for nodes."""
 
 import asyncio
-from types import SimpleNamespace
 
 from shardkv.raft.errors import Stopped
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -17,7 +16,6 @@ class Leader:
     """The replica and the state machine of a controller that leads the cluster of a scene."""
 
     is_leader, term, leader_address, lost_groups, level = True, 1, "c:1", (), 0
-    core = SimpleNamespace(membership=SimpleNamespace(voters={1}, addresses={1: "c:1"}))
 
     def __init__(self, scene):
         self.scene, self.nodes = scene, scene.table
@@ -29,6 +27,9 @@ class Leader:
         self.on_call_back = lambda address: ok_reply(b"")
         self.dialer = Scripted(self._reply)
         self.service = NodeService(self, self, "test", self.dialer, lambda event: None)
+
+    def voters(self):
+        return (self.leader_address,)
 
     def check_leader(self): ...
 

@@ -19,7 +19,6 @@ from unittest.mock import Mock
 
 from shardkv.client import AsyncShardClerk
 from shardkv.raft.catch_up.snapshot import StreamOptions
-from shardkv.raft.disk import Volume
 from shardkv.raft.errors import CorruptLog, CorruptState
 from shardkv.raft.integrity.repair import record_corruption
 from shardkv.raft.interfaces import Directory
@@ -43,6 +42,7 @@ from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.secrets import Secrets
+from shardkv.wire.util.volumes import Volume
 from shardkv_ops.process.directory.identity import Identity, adopt_directory
 from shardkv_ops.process.exit_report import ExitReason, as_corruption
 from shardkv_ops.process.file_names import IDENTITY

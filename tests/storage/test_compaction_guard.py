@@ -78,7 +78,7 @@ class SmallDisk:
 @pytest.fixture
 def disk(tmp_path, monkeypatch):
     disk = SmallDisk(tmp_path)
-    monkeypatch.setattr("shardkv.raft.disk.free_bytes", lambda path: disk.free_bytes)
+    monkeypatch.setattr("shardkv.wire.util.volumes.free_bytes", lambda path: disk.free_bytes)
     monkeypatch.setattr(compaction_guard, "monotonic", lambda: disk.now)
     yield disk
     disk.engine.close()

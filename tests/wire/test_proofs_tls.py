@@ -3,8 +3,8 @@
 import pytest
 
 from shardkv.raft.protocol.messages import Envelope, ReadIndex
-from shardkv.raft.transport import RAFT_METHOD, TcpTransport, encode_batch
-from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.raft.transport import TcpTransport, encode_batch
+from shardkv.wire.calls import RAFT_METHOD, Code, Unreachable, parse_reply
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake
 from shardkv.wire.rpc.stream import HELLO

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 
-from shardkv.raft.replica import Replica, unapplied_commands, voters
+from shardkv.raft.replica import Replica
 from shardkv.server.cluster_time.voted_clock import AGREEMENT_MS, Reading, VotedClock
 from shardkv.server.service import CallHandler, Service
 from shardkv.state.entry_time import latest_time_ms, starts_cluster_time
@@ -99,7 +99,7 @@ class ClusterTime(Service):
             return  # The proposal will fail, and the log may still grow in this term.
         self._term = self._replica.term
         logged_ms = latest_time_ms(
-            self._machine.level, self._machine.wall_ms, unapplied_commands(self._replica)
+            self._machine.level, self._machine.wall_ms, self._replica.unapplied_commands()
         )
         self._is_on = logged_ms is not None
         self._logical_ms = max(self._logical_ms, logged_ms or 0)
@@ -174,7 +174,7 @@ class ClusterTime(Service):
         own = self._replica.membership.addresses.get(self._replica.id, "")
         addresses = [
             address
-            for address in (*voters(self._replica), *self._controllers)
+            for address in (*self._replica.voters(), *self._controllers)
             if machine_of(address) != machine_of(own)
         ]
         machines = 1 + len(set(map(machine_of, addresses)))

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from shardkv.raft.machine import STAMP
-from shardkv.raft.replica import Replica, unapplied_commands
+from shardkv.raft.replica import Replica
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
@@ -102,7 +102,7 @@ def _count_deleted(start: bytes, argument: bytes, descriptor: ShardDescriptor, e
 def cost_in_flight(replica: Replica, machine: ShardMachine, descriptor: ShardDescriptor) -> int:
     """The cost of the writes that are in this replica's log, but not applied yet."""
     writes: list[Write] = []
-    for data in unapplied_commands(replica):
+    for data in replica.unapplied_commands():
         if data[STAMP.size] == commands.FRAME:
             frame, _, _ = commands.unpack_frame(data, STAMP.size)
             writes += writes_of(frame)

@@ -7,7 +7,7 @@ who no longer reach it ask the controllers (`ControllerClient.locate`).
 import asyncio
 import logging
 
-from shardkv.raft.replica import Replica, committed_voters
+from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerClient
@@ -37,7 +37,7 @@ class DepartedAddresses:
         is_past_its_join = 0 < ownership.joins[1] < ownership.config_num
         if ownership.addresses or not is_past_its_join:
             return ()
-        voters = committed_voters(self._replica)
+        voters = self._replica.committed_voters()
         return voters if set(voters) != set(self._registered) else ()
 
     async def register(self) -> None:

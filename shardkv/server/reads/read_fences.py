@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import ceil
 
-from shardkv.raft.replica import Replica, is_current_leader, last_log_index
+from shardkv.raft.replica import Replica
 from shardkv.server.contention.fence_holds import FenceHolds
 from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.service import CallHandler, Service
@@ -105,7 +105,7 @@ class ReadFenceService(Service):
         that deadlock, the reader soon gives way, so that it never makes a transaction abort.
         """
         replica = self._replica
-        proposed_index, term = last_log_index(replica), replica.term
+        proposed_index, term = replica.last_log_index(), replica.term
         give_way_at = self._now() + LOCK_WAIT_SHARE * request.hold_ms / 1000
         while request.id in self._holds.standing and replica.is_leader and replica.term == term:
             is_applied = self._machine.applied.index >= proposed_index
@@ -145,7 +145,7 @@ class ReadFenceService(Service):
         replica, term = self._replica, self._replica.term
         # A leader that has applied all that it has committed checks first, and proves afterwards that it was
         # still leading. So the writers need not wait for the round of heartbeats.
-        is_current = is_current_leader(replica)
+        is_current = replica.is_current_leader()
         try:
             if not is_current:
                 await replica.read_barrier()

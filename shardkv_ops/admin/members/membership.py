@@ -14,8 +14,7 @@ from dataclasses import replace as replace_fields
 from math import inf
 
 from shardkv.raft.protocol.membership import majority
-from shardkv.raft.service import QUERY_INCARNATION
-from shardkv.wire.calls import Code, Rejection
+from shardkv.wire.calls import QUERY_INCARNATION, Code, Rejection
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, Statuses

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from shardkv.raft.replica import ReplicaOptions, keeping_slow_leaders, with_leases
+from shardkv.raft.replica import ReplicaOptions
 from shardkv.shardctrler.balance.modes import DRY_RUN, MODES
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.resolver import is_ip_address, is_loopback, resolve_blocking
@@ -174,9 +174,9 @@ def _process_options(given: dict[str, Any], **more: Any) -> ProcessOptions:
     # A running server prints no document, so `-o` affects only how `main` reports a failure.
     given.pop("output")
     reserve_mb = given.pop("reserve_mb")
-    raft = with_leases() if given.pop("read_lease") else ReplicaOptions()
+    raft = ReplicaOptions.with_leases() if given.pop("read_lease") else ReplicaOptions()
     if given.pop("replace_leader") == "hung":
-        raft = keeping_slow_leaders(raft)
+        raft = raft.keeping_slow_leaders()
     given["secret_file"] = given["secret_file"] or local_cluster_secret_file(given["data"])
     given["founding"] = founding_from_node()
     given["abandoned"] = abandoned_from_node()

@@ -33,7 +33,7 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from shardkv.raft.monitoring.status import pace_status, raft_stats
-from shardkv.raft.replica import Replica, voters
+from shardkv.raft.replica import Replica
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.server.throttle import WriteThrottle
@@ -575,7 +575,7 @@ def _controller_metrics(machine: ControllerMachine) -> Iterator[Metric]:
 def placement_metrics(replica: Replica, nodes: NodeList) -> Iterator[Metric]:
     assert isinstance(replica.machine, ControllerMachine)
     placement = {gid: group.addresses for gid, group in replica.machine.config.groups.items()}
-    unsafe = placement_problems(placement | {0: voters(replica)}, nodes)
+    unsafe = placement_problems(placement | {0: replica.voters()}, nodes)
     yield _gauge("unsafe_placements", "Hosts and zones without which some group has no majority", len(unsafe))
     if nodes.nodes:
         yield from node_metrics(nodes)

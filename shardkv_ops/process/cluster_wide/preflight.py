@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 from shardkv.raft.errors import Busy
-from shardkv.raft.replica import voters
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.draft import Draft
@@ -247,7 +246,7 @@ class PreflightChecks:
                 await asyncio.sleep(POLL_SECONDS)
         placement = {gid: group.addresses for gid, group in self._config.groups.items()}
         placement |= {group.gid: tuple(group.addresses) for group in groups}
-        placement[0] = tuple(voters(self._server.replica))
+        placement[0] = tuple(self._server.replica.voters())
         return "; ".join([*warnings, *placement_problems(placement, only=[group.gid for group in groups])])
 
     async def _not_ready_reason(self, group: pb.Group) -> str | None:

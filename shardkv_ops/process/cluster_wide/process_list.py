@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from shardkv.raft.replica import all_addresses
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.server import ControllerServer
@@ -42,7 +41,7 @@ class Processes:
 def list_processes(server: ControllerServer) -> Processes:
     """Of the departed groups, this has only those that call this controller. `list_departed` finds the rest."""
     machine = server.machine
-    controllers = set(all_addresses(server.replica))
+    controllers = set(server.replica.all_addresses())
     nodes = [each for each in server.nodes.node_list().nodes if each.node.state != Node.REMOVED]
     supervisors = {each.node.address for each in nodes}
     live_supervisors = {each.node.address for each in nodes if each.node.state != Node.DEAD}
@@ -75,7 +74,7 @@ async def list_departed(
     collector = GroupCollector(overview, dialer, FanOut(dialer), timeout, WITHOUT_SIZES + BRIEF)
     fetch_controller = partial(fetch_status, dialer, method="ctl.status", timeout=timeout)
     overview.controllers, _ = await asyncio.gather(
-        gather_statuses(all_addresses(server.replica), fetch_controller), collector.add_groups_of_map()
+        gather_statuses(server.replica.all_addresses(), fetch_controller), collector.add_groups_of_map()
     )
     overview.controllers[""] = server.status()  # This one counts even if all calls have failed.
     await collector.add_leaving_groups()

@@ -17,7 +17,7 @@ import logging
 from collections.abc import Sequence
 
 from shardkv.raft.interfaces import Directory
-from shardkv.raft.replica import Replica, all_addresses, voters
+from shardkv.raft.replica import Replica
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.bounded_json import parse_json
@@ -54,7 +54,7 @@ def follow_controllers(replica: Replica, client: ControllerClient, directory: Di
     """Refresh and store the list for as long as this replica of a group runs, whether it leads or not."""
     changed = asyncio.Event()
     client.address_list.on_change = changed.set
-    replica.spawn(client.follow_addresses(lambda: all_addresses(replica)))
+    replica.spawn(client.follow_addresses(replica.all_addresses))
     replica.spawn(_store_changes(client.address_list, changed, directory))
 
 
@@ -64,7 +64,7 @@ def follow_own_membership(replica: Replica, addresses: ControllerAddresses) -> N
 
     def update() -> None:
         nonlocal seen
-        if (now := voters(replica)) != seen:
+        if (now := replica.voters()) != seen:
             seen = now
             addresses.update(now, replica.has_moved)
 

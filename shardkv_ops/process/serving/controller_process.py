@@ -11,7 +11,7 @@ from shardkv.access.payloads import parse
 from shardkv.gateway.controller import ControllerService
 from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.health import CONTROLLER
-from shardkv.raft.replica import Replica, voters
+from shardkv.raft.replica import Replica
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import POLL_SECONDS, ControllerClient
@@ -68,11 +68,11 @@ class ControllerProcess(ServerProcess):
         self._tasks += users.tasks
 
         self._backups = BackupTimes(options.data)
-        if options.address not in voters(replica):  # This controller is joining the others.
+        if options.address not in replica.voters():  # This controller is joining the others.
             self._tasks.append(asyncio.create_task(self._inherit_archive_record()))
         self._client = ControllerClient(server.controllers, resources.dialer, interfaces.rng)
         self._view = ControllerView(
-            self._client, resources.dialer, lambda: server.machine.config, partial(voters, replica)
+            self._client, resources.dialer, lambda: server.machine.config, replica.voters
         )
         self._preflight = PreflightChecks(server, server.outward_dialer, self._view.overview)
         raiser = LevelRaiser(server, resources.dialer, partial(self._view.overview, with_sizes=False))
@@ -92,7 +92,7 @@ class ControllerProcess(ServerProcess):
 
     async def _inherit_archive_record(self) -> None:
         def peers() -> set[str]:
-            return set(voters(self._replica)) - {self._resources.options.address}
+            return set(self._replica.voters()) - {self._resources.options.address}
 
         await inherit_from_peers(self._backups, self._resources.dialer, peers)
 

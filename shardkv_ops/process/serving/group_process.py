@@ -12,7 +12,7 @@ from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
 from shardkv.gateway.logins import max_logins
 from shardkv.gateway.server import pool_size
 from shardkv.gateway.service import KVService
-from shardkv.raft.replica import Replica, all_addresses
+from shardkv.raft.replica import Replica
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.interface import Dialer
@@ -101,7 +101,7 @@ class GroupProcess(ServerProcess):
             return resources.dial_as(login)
         # The caller has no token to forward. Other processes serve it only if this one may assert its name.
         asserting = resources.dial_as(login) if isinstance(login, AssertedLogin) else None
-        own_addresses = partial(all_addresses, self._replica)
+        own_addresses = self._replica.all_addresses
         return LocalDialer(
             login.name, resources.dialer, own_addresses, self.server.handle, self._authorizer, asserting
         )

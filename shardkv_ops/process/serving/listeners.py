@@ -13,7 +13,7 @@ from importlib import import_module
 from random import Random
 
 from shardkv.access.authorizer import AccessControl
-from shardkv.raft.replica import Replica, voters
+from shardkv.raft.replica import Replica
 from shardkv.shardctrler.client import (
     ControllerClient,
 )
@@ -128,7 +128,7 @@ class Listeners:
             )
         client = ControllerClient(server.controllers, dialer, rng)
         assert isinstance(server, ControllerServer), "only `serve controller` has --web"
-        view = ControllerView(client, dialer, lambda: server.machine.config, lambda: voters(server.replica))
+        view = ControllerView(client, dialer, lambda: server.machine.config, server.replica.voters)
 
         def denial_for(address: str) -> str:
             if self._is_page_open or not authorizer.is_open:

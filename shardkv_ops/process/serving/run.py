@@ -21,21 +21,22 @@ from random import Random
 import uvloop
 
 from shardkv import kv_pb2 as kv_pb
-from shardkv.raft.disk import RealDirectory, free_bytes
+from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog, CorruptState, StorageError
 from shardkv.raft.integrity.repair import record_corruption
 from shardkv.raft.leadership.preference import keep_preferred_leader
 from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
-from shardkv.raft.replica import Replica, record_log_extent, wall_ms
-from shardkv.raft.transport import RAFT_METHOD, TcpTransport
+from shardkv.raft.replica import Replica, wall_ms
+from shardkv.raft.transport import TcpTransport
 from shardkv.shardctrler import controller_pb2 as ctl_pb
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.database import RocksOptions
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire import calls
+from shardkv.wire.calls import RAFT_METHOD
 from shardkv.wire.rpc.acceptor import DescriptorBudget, TooFewDescriptors
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import FoundingId
@@ -55,6 +56,7 @@ from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.scratch import remove_abandoned_scratch
 from shardkv.wire.util.tasks import cancel
+from shardkv.wire.util.volumes import free_bytes
 from shardkv_ops.observe.exporting.log_output import configure
 from shardkv_ops.observe.exporting.metrics import Metrics, replica_metrics
 from shardkv_ops.process.directory.identity import (
@@ -147,7 +149,7 @@ async def serve(options: ProcessOptions) -> None:
             tasks.append(asyncio.create_task(certificates.watch()))
         await process.serve()
         with suppress(OSError):  # The earlier record remains true.
-            await record_log_extent(replica)
+            await replica.record_log_extent()
     except CorruptState as corruption:  # The running replica has found corruption.
         error = with_relative_path(directory.path, corruption)
         raise StateCorrupted(error, await try_record_corruption(directory, error)) from None

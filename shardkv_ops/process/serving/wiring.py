@@ -13,17 +13,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
-from typing import Protocol
 
-from shardkv.raft.disk import RealDirectory, Volume
+from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.integrity.repair import StateStore, open_or_repair
-from shardkv.raft.interfaces import Directory, Transport
+from shardkv.raft.interfaces import Directory, ReplicaTransport
 from shardkv.raft.leadership.certificate_monitor import monitor_certificate
 from shardkv.raft.machine import StateFile, StateMachine
 from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.monitoring.disk_monitor import monitor_disk_space
-from shardkv.raft.protocol.messages import Envelope, NodeId, Term
 from shardkv.raft.relay.dialer import RelayingDialer
 from shardkv.raft.replica import Replica, ReplicaOptions
 from shardkv.server.group import GroupServer
@@ -42,6 +40,7 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.relayed_calls import GROUP_CALLS
 from shardkv.wire.util.files import sync_directory
+from shardkv.wire.util.volumes import Volume
 from shardkv_ops.process.directory import controller_addresses, recovered_members
 from shardkv_ops.process.directory.identity import Identity
 from shardkv_ops.process.file_names import FOUNDING
@@ -52,13 +51,6 @@ Server = ControllerServer | GroupServer
 # A controller compacts its log at this size, which is about 10,000 commands. A restart applies them all again,
 # and every full garbage collection visits them.
 CONTROLLER_LOG_BYTES = 2 << 20
-
-
-class ReplicaTransport(Transport, Protocol):
-    on_unreachable: Callable[[NodeId], None]
-    on_rejected: Callable[[NodeId, str], None]
-    on_messages: Callable[[Sequence[Envelope]], None]
-    on_arriving: Callable[[NodeId, Term], bool]
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,13 +98,9 @@ async def open_replica(
         _with_short_log(settings.raft) if identity.gid == CONTROLLER_GROUP else settings.raft,
         disks,
     )
-    transport = interfaces.transport
-    transport.on_unreachable = replica.node.report_unreachable
-    transport.on_rejected = replica.node.monitor.on_message_rejected
-    transport.on_messages = replica.node.receive
-    transport.on_arriving = replica.node.report_arriving
+    replica.receive_from(interfaces.transport)
     if interfaces.certificate_seconds is not None:
-        replica.spawn(monitor_certificate(replica.node, interfaces.certificate_seconds))
+        replica.spawn(monitor_certificate(replica, interfaces.certificate_seconds))
     recovered_members.follow_membership(replica, interfaces.directory)
     monitor = monitor_disk_space(replica, interfaces.free_bytes, settings.reserve_bytes, interfaces.volume)
     return replica, asyncio.get_running_loop().create_task(monitor)

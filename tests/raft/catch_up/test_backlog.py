@@ -10,7 +10,7 @@ from shardkv.raft.catch_up import backlog
 from shardkv.raft.compaction import LAGGING_RETENTION_FACTOR, SNAPSHOT_RETENTION_FACTOR
 from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.monitoring.disk_monitor import monitor_disk_space
-from shardkv.raft.monitoring.status import status
+from shardkv.raft.monitoring.status import raft_status
 from shardkv.raft.node import Node
 from shardkv.raft.protocol.ready import DriverHealth, Options
 from tests.helpers.cases import cases
@@ -74,7 +74,7 @@ class Scene:
         self.arrives.set()
         await self.world.converge()
         await self.world.until(lambda: not any(self.files(node) for node in self.world.ids))
-        await self.world.until(lambda: not status(self.leader).catching_up)
+        await self.world.until(lambda: not raft_status(self.leader).catching_up)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_one_snapshot_is_enough_although_clients_write_more_than_memory_holds(fa
         adding = await scene.add_replica()
         await scene.write(3 * SMALL_STATE_LIMIT)
         assert scene.leader.backlog.size_bytes > 2 * SMALL_STATE_LIMIT
-        assert status(scene.leader).catching_up["4"].reason == ""
+        assert raft_status(scene.leader).catching_up["4"].reason == ""
         scene.arrives.set()
         while not adding.done():
             await scene.write(UNIT)
@@ -162,7 +162,7 @@ async def test_the_backlog_is_bounded_and_the_status_says_by_what(
     for _ in range(30):
         await scene.write(UNIT)
         assert scene.leader.backlog.size_bytes <= min(2 * state_units, spare_units) * UNIT
-    assert reason in status(scene.leader).catching_up["4"].reason and not scene.files()
+    assert reason in raft_status(scene.leader).catching_up["4"].reason and not scene.files()
     scene.arrives.set()
     await adding
     await scene.finish()

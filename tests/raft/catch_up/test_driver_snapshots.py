@@ -9,7 +9,7 @@ from shardkv.raft.catch_up.snapshot import RECEIVE_TIMEOUT_SECONDS, StreamOption
 from shardkv.raft.errors import CorruptState, NotLeader
 from shardkv.raft.integrity.corruption import CorruptionHistory
 from shardkv.raft.machine import STATE_FILE
-from shardkv.raft.monitoring.status import corruption_status, status
+from shardkv.raft.monitoring.status import corruption_status, raft_status
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendReply, InstallSnapshot, InstallSnapshotReply
 from shardkv.raft.protocol.space import Space
@@ -44,13 +44,13 @@ async def test_the_status_shows_a_snapshot_until_it_is_installed():
     async with as_leader() as script:
         await request_snapshot(script)
         [chunk] = script.take(InstallSnapshot, 3)
-        shown = status(script.replica).catching_up["3"]
+        shown = raft_status(script.replica).catching_up["3"]
         assert (shown.is_sending, shown.sent_bytes, shown.snapshot_bytes) == (True, 0, chunk.total)
         done = InstallSnapshotReply(chunk.last_index, 0, chunk.total, True, chunk.stream)
         for _ in range(2):  # The network duplicates the reply.
             await script.deliver(done, sender=3)
         assert len(script.node.snapshots.senders) == 0
-        assert not status(script.replica).catching_up
+        assert not raft_status(script.replica).catching_up
 
 
 @pytest.mark.parametrize("cause", ["unreachable", "removed", "deposed"])
@@ -180,7 +180,7 @@ async def test_a_snapshot_must_not_make_the_disk_full(left_bytes, fits):
         script.node.disk_space.spare_bytes = script.node.disk_space.free_bytes - 4000
         await script.deliver(chunk)
         assert acknowledged_snapshots(script) == ([5] if fits else [])
-        assert ("must stay free" in status(script.replica).snapshot_rejection) != fits
+        assert ("must stay free" in raft_status(script.replica).snapshot_rejection) != fits
 
 
 @in_virtual_time

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog
-from shardkv.raft.monitoring import status as raft_status
+from shardkv.raft.monitoring.status import raft_status
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import open_wal
 from shardkv_ops.observe.symptoms.replica_problems import replica_notes
@@ -91,5 +91,5 @@ async def test_a_leader_resends_entries_that_a_follower_has_lost(world: RaftWorl
     await world.start([node])
     await world.converge(timeout=5.0)
     assert await world.leader() == leader
-    (line,) = replica_notes(raft_status.status(world.replicas[leader]))
+    (line,) = replica_notes(raft_status(world.replicas[leader]))
     assert f"replica {node} had lost the end of its log" in line

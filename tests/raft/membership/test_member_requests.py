@@ -13,6 +13,7 @@ from shardkv.raft.protocol.message_checks import MAX_MEMBERS
 from shardkv.raft.protocol.messages import MAX_NODE, TimeoutNow
 from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES
 from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.rpc.status import supported_level
 from tests.doubles import dialer_double, replica_double
 from tests.raft.protocol.bare import Core
 from tests.raft.scripted_replica import as_leader
@@ -193,7 +194,7 @@ def test_a_learner_is_promoted_only_once_it_has_applied_most_of_its_log(reconfig
 @pytest.mark.parametrize("gid", [0, 1])
 @pytest.mark.parametrize(("reply", "level"), [(status(knows_level=3), 3), (None, None)])
 def test_the_supported_level_is_unknown_without_a_status(gid, reply, level):
-    assert run(service.supported_level(dialer_for(reply, gid), gid, "n3:1")) == level
+    assert run(supported_level(dialer_for(reply, gid), gid, "n3:1")) == level
 
 
 # ---- Leadership transfer

@@ -6,8 +6,8 @@ import pytest
 
 from shardkv.raft.errors import Busy, NotLeader
 from shardkv.raft.membership.reconfigure import reconfigure
-from shardkv.raft.service import QUERY_INCARNATION, change_members
-from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
+from shardkv.raft.service import change_members
+from shardkv.wire.calls import QUERY_INCARNATION, Code, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.status import DiskIdentities, ReplicaStatus
 from tests.sim.raft.group import RaftWorld, in_world

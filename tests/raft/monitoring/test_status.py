@@ -7,7 +7,6 @@ from unittest import mock
 
 import pytest
 
-from shardkv.raft.disk import Volume
 from shardkv.raft.errors import OutOfSpace
 from shardkv.raft.monitoring.disk_monitor import (
     MAX_FILL_BYTES_PER_SECOND,
@@ -15,12 +14,13 @@ from shardkv.raft.monitoring.disk_monitor import (
     SPACE_POLL_SECONDS,
     monitor_disk_space,
 )
-from shardkv.raft.monitoring.status import pace_status, raft_stats, status
+from shardkv.raft.monitoring.status import pace_status, raft_stats, raft_status
 from shardkv.raft.protocol.messages import TimeoutNow
 from shardkv.raft.protocol.pace import Handover, PaceOptions
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import Hooks, committed_voters, has_space_for
+from shardkv.raft.replica import Hooks
 from shardkv.wire.handover_reasons import Reason
+from shardkv.wire.util.volumes import Volume
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.protocol.bare import TICK, set_progress
 from tests.raft.scripted_replica import (
@@ -53,12 +53,12 @@ async def test_a_reader_gets_only_entries_that_are_applied_and_not_compacted(aft
 @in_virtual_time
 async def test_a_torn_write_is_shown_after_the_restart():
     async with as_follower() as script:
-        assert status(script.replica).log_cut is None
+        assert raft_status(script.replica).log_cut is None
         await script.append(1)
     [name] = [name for name in script.disk.names if name.startswith("wal-")]
     script.disk.put(name, script.disk.files[name][:-1])
     async with without_leader(script.disk) as restarted:
-        assert status(restarted.replica).log_cut.at_ms == WALL_MS
+        assert raft_status(restarted.replica).log_cut.at_ms == WALL_MS
 
 
 @in_virtual_time
@@ -72,19 +72,19 @@ async def test_the_wall_clock_is_compared_with_the_groups_time_once_there_is_one
 @in_virtual_time
 async def test_there_are_no_committed_voters_during_a_change():
     async with as_leader() as script:
-        assert committed_voters(script.replica) == tuple(ADDRESSES.values())
+        assert script.replica.committed_voters() == tuple(ADDRESSES.values())
         script.node.change_membership(MEMBERS.without({3}))
         for _ in range(2):  # The joint membership and the final one must be committed.
             await settle()
-            assert committed_voters(script.replica) == ()
+            assert script.replica.committed_voters() == ()
             await script.acknowledge(2)
-        assert committed_voters(script.replica) == (ADDRESSES[1], ADDRESSES[2])
+        assert script.replica.committed_voters() == (ADDRESSES[1], ADDRESSES[2])
 
 
 @in_virtual_time
 async def test_a_committed_joint_membership_has_no_committed_voters():
     async with as_follower(members=replace(MEMBERS, outgoing=frozenset({1, 2}))) as script:
-        assert committed_voters(script.replica) == ()
+        assert script.replica.committed_voters() == ()
 
 
 # ---- Followers
@@ -96,12 +96,12 @@ async def test_only_a_leader_reports_on_followers():
         await script.commit(2)
         script.progress(3).health.is_silent = True
         script.progress(3).health.lost_index = 2
-        shown = status(script.replica)
+        shown = raft_status(script.replica)
         stats = raft_stats(script.replica)
         assert (shown.role, shown.silent_followers, shown.forgot) == ("leader", [3], {"3": 2})
         assert (stats.uncommitted_bytes, stats.followers) == (0, {2: (0, True), 3: (2, True)})
         await script.depose()
-        shown = status(script.replica)
+        shown = raft_status(script.replica)
         stats = raft_stats(script.replica)
         assert (shown.role, shown.silent_followers, shown.forgot) == ("follower", [], {})
         assert (stats.uncommitted_bytes, stats.followers) == (None, {})
@@ -125,7 +125,7 @@ async def test_a_follower_is_shown_as_catching_up_from_its_snapshot_until_it_rea
         await script.commit(2)
         script.node.compact(2)
         set_progress(script.progress(3), **progress)
-        assert list(status(script.replica).catching_up) == (["3"] if is_shown else [])
+        assert list(raft_status(script.replica).catching_up) == (["3"] if is_shown else [])
 
 
 @in_virtual_time
@@ -181,7 +181,7 @@ async def test_a_group_has_space_while_a_quorum_has(low):
         script.node.disk_space.update(Space.LOW if 1 in low else Space.ENOUGH, 1)
         await script.acknowledge(*low - {1}, low_on_space=True)
         assert replica.has_low_follower == (2 in low)
-        assert replica.has_space == has_space_for(replica, 1) == (len(low) < 2)
+        assert replica.has_space == replica.has_space_for(1) == (len(low) < 2)
         if replica.has_space:
             replica.check_space()
         else:
@@ -202,9 +202,9 @@ async def test_a_follower_knows_only_its_own_space_and_leaves_rejections_to_the_
 async def test_a_running_leader_has_space_for_what_fits_above_its_reserve():
     async with as_leader() as script:
         script.node.disk_space.spare_bytes = 100
-        assert has_space_for(script.replica, 100)
-        assert not has_space_for(script.replica, 101)
-    assert not has_space_for(script.replica, 100)
+        assert script.replica.has_space_for(100)
+        assert not script.replica.has_space_for(101)
+    assert not script.replica.has_space_for(100)
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ async def test_free_space_is_polled_before_another_program_could_use_it_up(fill_
     async with as_follower() as script:
         monitor = await started(monitor_disk_space(script.replica, free_bytes, RESERVE_BYTES))
         await asyncio.sleep(4 * interval)
-        assert status(script.replica).volume is None
+        assert raft_status(script.replica).volume is None
     await monitor
     assert free_bytes.await_count == 5
 
@@ -227,7 +227,7 @@ async def test_the_status_describes_the_monitored_volume():
         free_bytes = mock.AsyncMock(return_value=3000)
         volume = mock.AsyncMock(return_value=Volume(0xAB, 9000, scarce_inodes=3))
         await started(monitor_disk_space(script.replica, free_bytes, RESERVE_BYTES, volume))
-        shown = status(script.replica)
+        shown = raft_status(script.replica)
         assert shown.free_bytes == 3000
         assert (shown.volume.total_bytes, shown.volume.reserve_bytes) == (9000, RESERVE_BYTES)
         assert shown.volume.scarce_inodes == 3

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.raft.protocol.clock import EstimatedClock
+from shardkv.wire.estimated_clock import EstimatedClock
 from tests.raft.manual_clocks import START_MS, Clocks
 
 

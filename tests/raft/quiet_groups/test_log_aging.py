@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.raft.monitoring.status import status
+from shardkv.raft.monitoring.status import raft_status
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.wal import read_log
@@ -144,18 +144,18 @@ async def test_a_replay_is_reported_and_is_not_repeated_by_the_next_restart():
     async with as_follower(aging=AGING) as script:
         await append_committed(script, 100)
         await restart(script)
-        assert status(script.replica).replay_entries == 0, "it does not know yet what is committed"
+        assert raft_status(script.replica).replay_entries == 0, "it does not know yet what is committed"
         loading = asyncio.get_running_loop().create_future()
         script.replica.applier.prepare = lambda entries: (1, loading if entries[0].index == 41 else None)
         await append_committed(script, 3)
         await tick_after(script, 10)
-        assert status(script.replica).replay_entries == 60
-        assert status(script.replica).pace.apply_seconds > 9
+        assert raft_status(script.replica).replay_entries == 60
+        assert raft_status(script.replica).pace.apply_seconds > 9
 
         loading.set_result(None)
         await tick_after(script, 0.01)
-        assert status(script.replica).replay_entries == 0
-        assert status(script.replica).pace.apply_seconds == 0
+        assert raft_status(script.replica).replay_entries == 0
+        assert raft_status(script.replica).pace.apply_seconds == 0
         await restart(script)
         assert (script.core.log.base_index, script.machine.applied.index) == (0, 103)
 

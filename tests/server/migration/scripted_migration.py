@@ -15,7 +15,7 @@ from unittest import mock
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.raft.protocol.membership import Membership
-from shardkv.server.migration import departure, target, tasks
+from shardkv.server.migration import tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.shardctrler.shard_map import Change, Config, Move
 from shardkv.state import commands, layout
@@ -172,14 +172,8 @@ class Target:
 
     async def __aenter__(self):
         self._began = asyncio.get_running_loop().time()
-        self._patches = [
-            mock.patch.object(tasks, "PeerClient", return_value=self.source),
-            mock.patch.object(tasks, "committed_voters", return_value=TWO.addresses),
-            mock.patch.object(departure, "committed_voters", return_value=()),
-            mock.patch.object(target, "has_space_for", side_effect=lambda *_: self.has_space),
-        ]
-        for patch in self._patches:
-            patch.start()
+        self._patch = mock.patch.object(tasks, "PeerClient", return_value=self.source)
+        self._patch.start()
         self.tasks = tasks.LeaderTasks(
             self,
             self.machine,
@@ -195,8 +189,7 @@ class Target:
 
     async def __aexit__(self, *_):
         await self.tasks.stop()
-        for patch in self._patches:
-            patch.stop()
+        self._patch.stop()
 
     def now_ms(self):
         return round(1000 * (asyncio.get_running_loop().time() - self._began))
@@ -205,6 +198,12 @@ class Target:
         self.proposals.append(Proposal(self.now_ms(), command))
         await asyncio.sleep(COMMIT_MS / 1000)
         return self.apply(command)
+
+    def committed_voters(self):
+        return TWO.addresses
+
+    def has_space_for(self, size):
+        return self.has_space
 
     def on_chunk_sent(self):
         pass

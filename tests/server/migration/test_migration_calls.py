@@ -8,7 +8,6 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.raft.errors import Busy, RaftError
-from shardkv.raft.protocol.log import Log
 from shardkv.server.migration import source
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.server.migration.service import MigrationService
@@ -41,8 +40,14 @@ for_each_addressee = pytest.mark.parametrize(
 
 def service_for(machine, tasks=None, **replica_members):
     backlog = SimpleNamespace(leases=RetentionLeases())
-    core = SimpleNamespace(log=Log())
-    replica = replica_double(wall_ms=lambda: 0, backlog=backlog, core=core, machine=machine, **replica_members)
+    replica = replica_double(
+        wall_ms=lambda: 0,
+        backlog=backlog,
+        last_log_index=lambda: 0,
+        unapplied_commands=list,
+        machine=machine,
+        **replica_members,
+    )
     return MigrationService(replica, machine, tasks, DEFAULT_OPTIONS)
 
 

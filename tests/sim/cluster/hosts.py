@@ -4,7 +4,6 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest import mock
 
-from shardkv.raft.replica import voters
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
@@ -55,7 +54,7 @@ class SimControllerHost(SimHost):
     def use_preflight(self, server, dialer, rng):
         """Check admin requests as `ControllerProcess` does. Until then, all are allowed."""
         client = ControllerClient(server.controllers, dialer, rng)
-        view = ControllerView(client, dialer, lambda: server.machine.config, partial(voters, server.replica))
+        view = ControllerView(client, dialer, lambda: server.machine.config, server.replica.voters)
         self._checks = PreflightChecks(server, server.outward_dialer, view.overview)
 
     async def preflight(self, request, draft=None):
