@@ -10,7 +10,7 @@ Earlier entries must keep their effect, so this applies only to requests with `d
 
 from collections.abc import Sequence
 
-from shardkv.raft.protocol.messages import Index
+from shardkv.raft import Index
 from shardkv.shardctrler import shardctrler_pb2 as pb
 
 _DATED_BY_WALL_CLOCK = pb.AdminRequest(dated_by_wall_clock=True).SerializeToString()

@@ -3,8 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from shardkv.raft.errors import Busy, NotLeader
-from shardkv.raft.replica import Replica
+from shardkv.raft import Busy, NotLeader, Replica
 from shardkv.wire.rpc.fairness import OWNER, FairSlots
 
 MAX_WAIT_MS = 60_000  # The longest wait that a request may specify.

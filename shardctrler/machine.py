@@ -14,9 +14,7 @@ from typing import Self
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.interfaces import Directory
-from shardkv.raft.machine import STAMP, InMemoryMachine, check_level, unstamp
-from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
+from shardkv.raft import STAMP, Directory, Entry, EntryKind, InMemoryMachine, SnapshotMeta, check_level, unstamp
 from shardkv.shardctrler import nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts

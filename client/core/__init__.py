@@ -13,5 +13,5 @@ Begin with `clerk_core.py`. An operation passes these files in order:
 
 `runtime/` deals with threads, interruptions and forks.
 
-It may import `client/core/`, `client/errors.py`, `raft/`, `shardctrler/` and `wire/`.
+It may import `client/core/`, `client/errors.py`, `shardctrler/` and `wire/`.
 """

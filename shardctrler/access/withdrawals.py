@@ -9,8 +9,7 @@ import os
 from contextlib import suppress
 from hashlib import blake2b
 
-from shardkv.raft.errors import RaftError
-from shardkv.raft.replica import Replica
+from shardkv.raft import RaftError, Replica
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import is_certificate
 from shardkv.shardctrler.host import ControllerHost

@@ -14,8 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
 
-from shardkv.raft.errors import RaftError
-from shardkv.raft.replica import Replica
+from shardkv.raft import RaftError, Replica
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance import rules
 from shardkv.shardctrler.balance.decision import BalanceOperation, ClusterStatistics, Decision

@@ -19,8 +19,7 @@ log entry. So an interrupted request that is still waiting here, and its repetit
 
 import asyncio
 
-from shardkv.raft.errors import Busy
-from shardkv.raft.replica import Replica
+from shardkv.raft import Busy, Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_from_pb

@@ -7,9 +7,7 @@ from dataclasses import asdict
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.errors import NotLeader
-from shardkv.raft.monitoring.health import check_health
-from shardkv.raft.replica import Replica
+from shardkv.raft import NotLeader, Replica, check_health
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Gid

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from shardkv.raft.errors import Busy
+from shardkv.raft import Busy
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import ShardEncoder, config_to_pb, retention_to_pb
 from shardkv.shardctrler.machine import ControllerMachine

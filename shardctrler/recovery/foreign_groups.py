@@ -20,7 +20,7 @@ from itertools import count
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.codec import change_from_pb

@@ -21,9 +21,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from shardkv.raft.errors import Busy, RaftError
-from shardkv.raft.protocol.membership import has_quorum
-from shardkv.raft.replica import Replica
+from shardkv.raft import Busy, RaftError, Replica, has_quorum
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import supported_level

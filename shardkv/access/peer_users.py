@@ -12,9 +12,7 @@ from contextlib import suppress
 from google.protobuf.message import DecodeError
 
 from shardkv.access.accounts import AccountsFollower
-from shardkv.raft.protocol.membership import has_quorum
-from shardkv.raft.protocol.messages import NO_NODE, NodeId
-from shardkv.raft.replica import Replica
+from shardkv.raft import NO_NODE, NodeId, Replica, has_quorum
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import Code, Unreachable, parse_reply
 from shardkv.wire.rpc.attempts import attempt

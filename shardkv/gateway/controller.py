@@ -9,7 +9,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.executor import FINAL_CODES, OPTIONS
 from shardkv.gateway.issue_time import send_with_issue_time
 from shardkv.gateway.principal import PRINCIPAL
-from shardkv.raft.errors import Busy, NotLeader, OutOfSpace, RaftError
+from shardkv.raft import Busy, NotLeader, OutOfSpace, RaftError
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, Reason, parse_reply

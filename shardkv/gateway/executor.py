@@ -27,7 +27,7 @@ from shardkv.gateway.forwarding import FOLLOWER_READ, READ, Forwarder
 from shardkv.gateway.local_dialer import rejects_assertion
 from shardkv.gateway.principal import Principal
 from shardkv.gateway.retry_pacing import Obstacle, RetryPacer
-from shardkv.raft.errors import RaftError
+from shardkv.raft import RaftError
 from shardkv.server.group import GroupServer
 from shardkv.server.throttle import MAX_DEADLINE_SHARE, SHORT_WAIT_SECONDS
 from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, parse_reply, reject, retry_after

@@ -14,7 +14,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from shardkv import kv_pb2
 from shardkv.gateway.errors import CallFailed, ErrorCode, abort
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.shardctrler import controller_pb2
 
 KV = kv_pb2.DESCRIPTOR.services_by_name["KV"].full_name

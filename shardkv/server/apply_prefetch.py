@@ -19,8 +19,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.raft import STAMP, Entry, EntryKind
 from shardkv.server.range_prefetch import KINDS_WITH_RANGES, prefetch_ranges
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine

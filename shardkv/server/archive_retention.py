@@ -13,9 +13,7 @@ import asyncio
 from collections.abc import Sequence
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.catch_up.retention import RetentionLeases
-from shardkv.raft.protocol.messages import Index
-from shardkv.raft.replica import Replica
+from shardkv.raft import Index, Replica, RetentionLeases
 from shardkv.server.log_readers import archived_index
 from shardkv.server.reports.group_report import BEYOND_ANY_LOG
 from shardkv.shardctrler.nodes.options import OPTIONS

@@ -5,8 +5,7 @@ The same call halts shards for a reassignment. The users alone also go to a peer
 
 from collections.abc import Iterator, Sequence
 
-from shardkv.raft.errors import Busy
-from shardkv.raft.replica import Replica
+from shardkv.raft import Busy, Replica
 from shardkv.server.host import GroupHost
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.server.service import CallHandler, Service

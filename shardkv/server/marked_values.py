@@ -11,7 +11,7 @@ Releases up to 0.17 ignore the list, so no member may run one if it has any keys
 import asyncio
 from dataclasses import dataclass, field
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.shardctrler.shard_map import quote_key
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from math import ceil
 from operator import itemgetter
 
-from shardkv.raft.errors import RaftError
+from shardkv.raft import RaftError
 from shardkv.server.participant_client import ParticipantClient, Request
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.state.machine import ShardMachine

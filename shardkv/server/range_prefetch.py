@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
-from shardkv.raft.errors import StorageError
+from shardkv.raft import StorageError
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.single_group import RANGE_COST_BYTES

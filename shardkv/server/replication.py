@@ -1,8 +1,6 @@
 """The Raft replica as a service: membership changes, leadership transfer and readiness."""
 
-from shardkv.raft.monitoring.readiness import ReplicaReadiness
-from shardkv.raft.replica import Replica
-from shardkv.raft.service import change_members, transfer_leader
+from shardkv.raft import Replica, ReplicaReadiness, change_members, transfer_leader
 from shardkv.server.service import CallHandler, Service
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.rpc.interface import Dialer

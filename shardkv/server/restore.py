@@ -6,7 +6,7 @@ import hmac
 from contextlib import suppress
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.service import CallHandler, Service
 from shardkv.state import commands, restore_steps
 from shardkv.state.codec import table_from_pb

@@ -10,15 +10,16 @@ from collections.abc import Mapping, Set
 from contextlib import suppress
 from math import inf
 
-from shardkv.raft.errors import OutcomeUnknown, RaftError
-from shardkv.raft.monitoring.disk_monitor import (
-    MAX_FILL_BYTES_PER_SECOND,
-    MAX_SPACE_POLL_SECONDS,
+from shardkv.raft import (
+    FULL_RESERVE_DIVISOR,
     SPACE_POLL_SECONDS,
+    OutcomeUnknown,
+    RaftError,
+    Replica,
+    Space,
+    has_quorum,
 )
-from shardkv.raft.protocol.membership import has_quorum
-from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR, Space
-from shardkv.raft.replica import Replica
+from shardkv.raft.monitoring.disk_monitor import MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS
 from shardkv.state import commands, layout
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.state.machine import ShardMachine

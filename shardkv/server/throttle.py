@@ -30,7 +30,7 @@ from math import inf
 from typing import NamedTuple
 from zlib import crc32
 
-from shardkv.raft.errors import Busy
+from shardkv.raft import Busy
 from shardkv.server.service import Service, StatusRequest
 from shardkv.wire.calls import OUTRUNS_MOVE
 from shardkv.wire.kv.frames import FRAME, NO_SESSION, SECTION, FrameHeader

@@ -24,8 +24,7 @@ from heapq import nsmallest
 from math import inf
 from random import Random
 
-from shardkv.raft.errors import RaftError
-from shardkv.raft.replica import Replica
+from shardkv.raft import RaftError, Replica
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.participant_client import ParticipantClient, Request
 from shardkv.server.participant_collector import ParticipantCollector

@@ -17,7 +17,7 @@ replies here do not depend on whether it could.
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from shardkv.raft.protocol.messages import Index
+from shardkv.raft import Index
 from shardkv.state import layout
 from shardkv.state.ownership import Ownership, ShardDescriptor
 from shardkv.state.txn.single_group import unpack_at_level

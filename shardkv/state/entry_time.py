@@ -6,7 +6,7 @@ their leader's wall time, which may be wrong, so no later time is bound by them.
 
 from collections.abc import Iterable
 
-from shardkv.raft.machine import STAMP
+from shardkv.raft import STAMP
 from shardkv.state import commands
 from shardkv.wire.kv.features import Feature
 

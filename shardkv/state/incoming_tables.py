@@ -11,7 +11,7 @@ of the rest of the state. Two rules undo that:
 
 from collections.abc import Iterable
 
-from shardkv.raft.protocol.messages import Index
+from shardkv.raft import Index
 from shardkv.state import layout
 from shardkv.state.ownership import DATA, JOURNAL, ShardDescriptor, State
 from shardkv.storage.engine import Engine, Range, Table

@@ -5,7 +5,7 @@ An entry raises a write barrier (`barriers.py`), opens a snapshot, or closes it.
 
 from collections.abc import Iterator
 
-from shardkv.raft.protocol.messages import Index
+from shardkv.raft import Index
 from shardkv.state.barriers import Barrier, Barriers, served_shards
 from shardkv.state.ownership import Ownership
 from shardkv.state.txn.group_participants import GroupParticipants

@@ -37,9 +37,7 @@ from typing import Any
 
 from rocksdict import Rdict
 
-from shardkv.raft.disk import unreadable_as_corruption
-from shardkv.raft.errors import CorruptState, NewerFormat
-from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.raft import CorruptState, NewerFormat, SnapshotMeta, unreadable_as_corruption
 from shardkv.storage.checksums import (
     HASH_BYTES,
     TABLE,

@@ -14,7 +14,7 @@ from math import inf
 
 from rocksdict import Rdict
 
-from shardkv.raft.errors import CorruptState
+from shardkv.raft import CorruptState
 from shardkv.storage.checksums import Checksums
 from shardkv.storage.reclaim import compaction_steps
 from shardkv.storage.tables import Interrupted, Throttle, live_tables, size_of_tables, verify_range

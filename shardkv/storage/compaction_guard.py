@@ -31,7 +31,7 @@ from time import monotonic
 
 from rocksdict import WriteBatch
 
-from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
+from shardkv.raft import FULL_RESERVE_DIVISOR
 from shardkv.storage.database import STALL_TABLES
 from shardkv.storage.reclaim import (
     EVERYTHING,

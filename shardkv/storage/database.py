@@ -23,8 +23,7 @@ from rocksdict import (
     Rdict,
 )
 
-from shardkv.raft.disk import unreadable_as_corruption
-from shardkv.raft.errors import CorruptState
+from shardkv.raft import CorruptState, unreadable_as_corruption
 from shardkv.wire.util.files import replace_durably
 
 log = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from rocksdict import (
     SstFileWriter,
 )
 
-from shardkv.raft.errors import StorageError
+from shardkv.raft import StorageError
 from shardkv.storage.checksums import HASH_BYTES
 from shardkv.storage.database import BLOOM_BITS_PER_KEY, open_database
 from shardkv.storage.engine import Table

@@ -26,9 +26,7 @@ from typing import Any, NamedTuple
 
 from rocksdict import DbClosedError, Rdict, ReadOptions, WriteOptions
 
-from shardkv.raft.disk import UNREADABLE_ERRNOS
-from shardkv.raft.errors import CorruptState, NewerFormat, StorageError
-from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.raft import UNREADABLE_ERRNOS, CorruptState, NewerFormat, SnapshotMeta, StorageError
 from shardkv.storage.database import (
     ROCKSDICT_CONFIG,
     TABLE_FORMAT_VERSION,

@@ -3,7 +3,7 @@
 The checks come before anything else is parsed, because a newer level may have other encodings.
 """
 
-from shardkv.raft.machine import STAMP
+from shardkv.raft import STAMP
 from shardkv.state import commands, layout
 from shardkv.storage.engine import Engine
 from shardkv.wire.kv.features import LEVEL

@@ -22,8 +22,7 @@ import google_crc32c
 from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.raft import STAMP, Entry, EntryKind
 from shardkv.raft.wal import BASE, BATCH_HEADER, HARD_STATE, SEGMENT_MAGIC, RecoveredLog
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state import commands, layout, machine, writes

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.raft import SnapshotMeta
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.state import layout
 from shardkv.wire.calls import WITHOUT_SIZES, Code, ConnectionBroken, Unreachable

@@ -48,7 +48,7 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.protocol.membership import Membership
+from shardkv.raft import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import REINSTATED, NodeOptions
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name

@@ -24,9 +24,7 @@ from typing import Protocol
 from google.protobuf.message import DecodeError
 
 from shardkv.access.accounts import ACCOUNTS
-from shardkv.raft.errors import StorageError
-from shardkv.raft.interfaces import Directory
-from shardkv.raft.relay.dialer import RelayingDialer
+from shardkv.raft import Directory, RelayingDialer, StorageError
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import (

@@ -10,7 +10,7 @@ import errno
 import os
 from pathlib import Path
 
-from shardkv.raft.disk import RealDirectory
+from shardkv.raft import RealDirectory
 from shardkv_ops.process.directory.identity import CannotStart, open_data
 
 HERE = Path()  # The working directory.

@@ -10,9 +10,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 
-from shardkv.raft.disk import RealDirectory
-from shardkv.raft.interfaces import Directory
-from shardkv.raft.protocol.space import spare_bytes
+from shardkv.raft import Directory, RealDirectory, spare_bytes
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
 from shardkv.wire.util.file_permissions import DIRECTORY_MODE, FILE_MODE

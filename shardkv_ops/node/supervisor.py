@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError
 from shardkv.access.accounts import ACCOUNTS, AccountsFollower
 from shardkv.access.audit import AUDIT_FILE, AuditLog
 from shardkv.access.authorizer import AccessControl
-from shardkv.raft.disk import RealDirectory
+from shardkv.raft import RealDirectory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes

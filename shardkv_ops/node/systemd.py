@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from string import Template
 
-from shardkv.raft.errors import DirectoryInUse
+from shardkv.raft import DirectoryInUse
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.file_permissions import DIRECTORY_MODE

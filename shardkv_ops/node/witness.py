@@ -14,8 +14,7 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.errors import StorageError
-from shardkv.raft.interfaces import Directory
+from shardkv.raft import Directory, StorageError
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.nodes.options import NodeOptions

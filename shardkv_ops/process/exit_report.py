@@ -10,7 +10,7 @@ from typing import Self
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft.errors import CorruptLog
+from shardkv.raft import CorruptLog
 from shardkv.shardctrler import nodes_pb2 as pb
 
 EXIT_REPORT_VARIABLE = "SHARDKV_EXIT_REPORT"  # The descriptor of the replica's end of the pipe.

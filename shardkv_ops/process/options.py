@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from shardkv.raft.replica import ReplicaOptions
+from shardkv.raft import ReplicaOptions
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.acceptor import DescriptorBudget
 from shardkv.wire.security.auth import Member

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
 
+from shardkv import raft
+
 ROOT = Path(__file__).parent.parent.parent
 # The folder with the README, docs/ and examples/ whose programs run. `compat/test_last_manual.py` changes it.
 MANUAL = Path(os.environ.get("MANUAL_UNDER_TEST", ROOT))
@@ -13,6 +15,10 @@ PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv", "shardkv_ops", "
 # These packages lie beside `shardkv`, and are imported as its subpackages through links in `shardkv/`.
 MOUNTED = PACKAGES[:4]
 PARTS = PACKAGES[4:7]  # The installed packages of the store, its operations and the add-ons.
+# The file that defines each name of Raft's interface.
+RAFT_FILES = {
+    name: f"raft/{module.replace('.', '/')}.py" for module, names in raft.INTERFACE.items() for name in names
+}
 
 
 @dataclass(frozen=True)
@@ -76,6 +82,8 @@ def _import(module: str, name: str) -> Import:
         module, name = rest or name, name if rest else ""
     if top not in (*PACKAGES, "tests"):
         return Import(module, name, "")
+    if module == "raft" and name in RAFT_FILES:
+        return Import(module, name, RAFT_FILES[name])
     for candidate in (f"{module}.{name}" if name else module, module):
         path = candidate.replace(".", "/")
         for file in (f"{path}.py", f"{path}/__init__.py"):

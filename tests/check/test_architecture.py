@@ -99,7 +99,6 @@ PLANTED = [
         "imports_respect_layers",
     ),
     ("raft/protocol/log.py", "from shardkv.raft.wal import Wal", "imports_respect_layers"),
-    ("shardkv/server/state_views.py", "from shardkv.raft.protocol.core import Raft", "imports_respect_layers"),
     (
         "shardkv_addons/backup/stores/open.py",
         "import shardkv_addons.backup.history.archive",

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.cluster_time.voted_clock import AGREEMENT_MS, Reading, VotedClock
 from shardkv.server.service import CallHandler, Service
 from shardkv.state.entry_time import latest_time_ms, starts_cluster_time

@@ -2,7 +2,7 @@
 followers' reports of blocked reads (`reservations.py`).
 """
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.contention.reservations import MAX_RETRY_SECONDS, Reservations
 from shardkv.server.contention.wait_queue import WaitQueue
 from shardkv.server.service import CallHandler, Service

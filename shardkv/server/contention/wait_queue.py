@@ -91,7 +91,7 @@ replays this.
 
 import asyncio
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.contention.fairness import Fairness
 from shardkv.server.contention.guards import Guards
 from shardkv.server.contention.reservations import Reservations

@@ -12,8 +12,7 @@ renew them.
 import asyncio
 from collections import deque
 
-from shardkv.raft.protocol.messages import Index
-from shardkv.raft.replica import Replica
+from shardkv.raft import Index, Replica
 from shardkv.state import commands
 from shardkv.state.expiry import MAX_TICK_MS
 from shardkv.state.machine import ShardMachine

@@ -7,8 +7,7 @@ costly as that value. A cost is in bytes, and includes a fixed part for the CPU 
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from shardkv.raft.machine import STAMP
-from shardkv.raft.replica import Replica
+from shardkv.raft import STAMP, Replica
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor

@@ -7,7 +7,7 @@ who no longer reach it ask the controllers (`ControllerClient.locate`).
 import asyncio
 import logging
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.peers import CALL_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerClient

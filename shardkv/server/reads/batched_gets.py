@@ -12,8 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from shardkv.raft.errors import RaftError
-from shardkv.raft.replica import Replica
+from shardkv.raft import RaftError, Replica
 from shardkv.server.writes.group_commit import OnResult, as_raft_error, deliver
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.prefetch import THREADS

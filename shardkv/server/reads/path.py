@@ -8,9 +8,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from math import inf
 
-from shardkv.raft.errors import Busy, NotLeader
-from shardkv.raft.protocol.messages import Entry
-from shardkv.raft.replica import Replica
+from shardkv.raft import Busy, Entry, NotLeader, Replica
 from shardkv.server.contention.reservations import Reservations
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.reads.reader import Reader

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from math import inf
 
-from shardkv.raft.errors import Busy
+from shardkv.raft import Busy
 from shardkv.server.reads.operations import MAX_MULTI_GET_KEYS, FrameRead
 from shardkv.state.machine import ShardMachine
 from shardkv.state.read_sets import items_of_section, sample_of_reads

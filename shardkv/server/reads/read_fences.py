@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import ceil
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.contention.fence_holds import FenceHolds
 from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.service import CallHandler, Service

@@ -5,7 +5,7 @@ with an older copy, which it deletes in turn because it sees ours. So a recovere
 it reads our copies. From then on, we act on no reply that we requested before the announcement.
 """
 
-from shardkv.raft.protocol.messages import Term
+from shardkv.raft import Term
 from shardkv.shardctrler.shard_map import Gid
 
 

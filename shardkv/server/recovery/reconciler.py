@@ -22,8 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.membership.reconfigure import end_recovery
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica, end_recovery
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.peers import CALL_SECONDS, PeerClient

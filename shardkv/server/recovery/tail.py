@@ -14,8 +14,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.raft import STAMP, Entry, EntryKind
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.shard_map import Gid, ShardId

@@ -3,7 +3,7 @@
 import asyncio
 from math import inf
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.space import TIMEOUT_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.wire.calls import WITHOUT_SIZES

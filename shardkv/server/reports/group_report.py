@@ -4,7 +4,7 @@ import asyncio
 from math import inf
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.cluster_time.service import ClusterTime
 from shardkv.server.history import needed_until_ms
 from shardkv.server.service import CallHandler, Service

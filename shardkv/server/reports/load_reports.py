@@ -15,10 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from shardkv.raft.errors import RaftError
-from shardkv.raft.monitoring.status import quorum_rtt_seconds
-from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import Replica
+from shardkv.raft import RaftError, Replica, Space, quorum_rtt_seconds
 from shardkv.server.peers import CALL_SECONDS
 from shardkv.server.reports.disks import DiskSurvey
 from shardkv.server.reports.follower_reads import FollowerReads, report_reads

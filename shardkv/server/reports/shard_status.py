@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Set
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.server.reports.sizes import ShardSize, ShardSizes
 from shardkv.server.service import Service, StatusRequest

@@ -14,9 +14,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from math import ceil
 
-from shardkv.raft.errors import Busy, OutOfSpace, RaftError
-from shardkv.raft.protocol.messages import Index
-from shardkv.raft.replica import Replica
+from shardkv.raft import Busy, Index, OutOfSpace, RaftError, Replica
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.server.snapshots.budget import BarrierBudget
 from shardkv.server.snapshots.options import DEFAULT_OPTIONS, SnapshotOptions

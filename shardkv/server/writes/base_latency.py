@@ -15,8 +15,7 @@ needs 0.1 s for those bytes, so 0.9 s remain. A write may wait for two syncs, so
 
 import asyncio
 
-from shardkv.raft.monitoring.log_progress import follower_delay
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica, follower_delay
 from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS, WriteBacklog
 
 # A write waits for the remainder of the running sync, and then for its own.

@@ -25,7 +25,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.protocol.messages import Index, Term
+from shardkv.raft import Index, Term
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.interface import Dialer

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
-from shardkv.raft.protocol.messages import Index
+from shardkv.raft import Index
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire.rpc.interface import Dialer
 from shardkv_addons.backup.creation.log_tail import LogTail, TailBroken, Window

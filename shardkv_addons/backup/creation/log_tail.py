@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.protocol.messages import Entry, Index
+from shardkv.raft import Entry, Index
 from shardkv.shardctrler.shard_map import Group
 from shardkv.wire.rpc.interface import Dialer
 from shardkv_addons.backup.creation.ownership_replay import OwnershipReplay, step_without_data

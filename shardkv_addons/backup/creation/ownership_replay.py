@@ -11,8 +11,7 @@ map changes may begin early, which changes no key's holder. The steps of a resto
 from collections.abc import Mapping
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
+from shardkv.raft import STAMP, Entry, EntryKind, SnapshotMeta
 from shardkv.shardctrler.shard_map import Gid, Group
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine

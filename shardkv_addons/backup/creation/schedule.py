@@ -40,7 +40,7 @@ from dataclasses import dataclass
 from itertools import chain
 from statistics import median_high
 
-from shardkv.raft.protocol.messages import Term
+from shardkv.raft import Term
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.text import format_time

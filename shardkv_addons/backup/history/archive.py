@@ -27,8 +27,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import unstamp
-from shardkv.raft.protocol.messages import Entry, EntryKind, Index, Term
+from shardkv.raft import Entry, EntryKind, Index, Term, unstamp
 from shardkv.state import commands
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text import MAX_TIME_MS

@@ -6,7 +6,7 @@ missing cannot be distinguished from a lost object, so they count as one.
 
 from contextlib import aclosing
 
-from shardkv.raft.protocol.messages import Index
+from shardkv.raft import Index
 from shardkv_addons.backup.history.archive import (
     READ_AHEAD_OBJECTS,
     ArchivedGroup,

@@ -25,8 +25,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import EntryKind, Index
+from shardkv.raft import STAMP, EntryKind, Index
 from shardkv.state import commands
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import SETTLE, MalformedFrame

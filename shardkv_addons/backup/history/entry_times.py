@@ -52,8 +52,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
 
+from shardkv.raft import Index, Term
 from shardkv.raft.protocol.clock import SLEW
-from shardkv.raft.protocol.messages import Index, Term
 
 TOLERANCE_MS = 2000  # Clocks that differ by less than this all count as correct.
 # Two correct clocks may differ by this much, so a restore examines the entries this far around its time.

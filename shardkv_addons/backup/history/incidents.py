@@ -19,8 +19,8 @@ into a new *series*, and `first_series` identifies the group across them (`archi
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from shardkv.raft import Term
 from shardkv.raft.protocol.membership import SKIPPED_TERMS
-from shardkv.raft.protocol.messages import Term
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.state.ownership import Ownership, State
 from shardkv_addons.backup.history.archive import ArchivedGroup, Segment, read_watermark

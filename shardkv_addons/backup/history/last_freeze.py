@@ -8,7 +8,7 @@ before the failure is repaired, because the repair replaces lost shards with emp
 from collections.abc import Iterable
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import STAMP
+from shardkv.raft import STAMP
 from shardkv.shardctrler.shardctrler_pb2 import Change
 from shardkv.state import commands
 from shardkv.wire.util.text import MAX_TIME_MS

@@ -16,7 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.protocol.messages import Index, SnapshotMeta
+from shardkv.raft import Index, SnapshotMeta
 from shardkv.wire.util.text import format_time
 from shardkv_addons.backup.history.archive import (
     READ_AHEAD_OBJECTS,

@@ -11,9 +11,8 @@ from math import inf
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.machine import STAMP, unstamp
+from shardkv.raft import STAMP, Entry, EntryKind, Index, Term, unstamp
 from shardkv.raft.protocol.clock import SLEW
-from shardkv.raft.protocol.messages import Entry, EntryKind, Index, Term
 from shardkv.state.entry_time import starts_cluster_time
 from shardkv_addons.backup.history.entry_times import JITTER_MS, TOLERANCE_MS, WINDOW_MS, EntryTimes, Reading
 

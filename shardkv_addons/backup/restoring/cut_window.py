@@ -20,7 +20,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from shardkv.raft.protocol.messages import Index
+from shardkv.raft import Index
 from shardkv.shardctrler.shard_map import overlap
 from shardkv.wire.kv.transactions import ParticipantList, ParticipantStatus
 from shardkv.wire.util.text import format_time

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import cast
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.protocol.messages import Entry, EntryKind, Index, SnapshotMeta
+from shardkv.raft import Entry, EntryKind, Index, SnapshotMeta
 from shardkv.shardctrler.shard_map import Group
 from shardkv.state import commands, layout
 from shardkv.state.digests import ABOVE_ALL

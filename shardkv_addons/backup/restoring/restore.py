@@ -27,7 +27,7 @@ from itertools import chain
 from operator import attrgetter, itemgetter
 from pathlib import Path
 
-from shardkv.raft.protocol.messages import Index
+from shardkv.raft import Index
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Group, overlap

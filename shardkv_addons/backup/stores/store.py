@@ -45,7 +45,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.protocol.messages import EntryKind
+from shardkv.raft import EntryKind
 from shardkv.wire.util.file_permissions import make_directory, restrict_permissions
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, unique_suffix, write_atomically
 from shardkv.wire.util.platform import sync_file

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field
 from dataclasses import replace as replace_fields
 from math import inf
 
-from shardkv.raft.protocol.membership import majority
+from shardkv.raft import majority
 from shardkv.wire.calls import QUERY_INCARNATION, Code, Rejection
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.rpc.status import fetch_status

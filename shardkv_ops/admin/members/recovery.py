@@ -17,13 +17,10 @@ from functools import cache
 from pathlib import Path
 from random import Random
 
-from shardkv.raft.disk import RealDirectory
-from shardkv.raft.errors import DirectoryInUse, StorageError
+from shardkv.raft import DirectoryInUse, Entry, Index, Membership, RealDirectory, StorageError, wall_ms
 from shardkv.raft.integrity.corruption import CorruptionHistory
 from shardkv.raft.membership.recover import force_single_voter
-from shardkv.raft.protocol.membership import Membership
-from shardkv.raft.protocol.messages import Entry, Index
-from shardkv.raft.replica import membership_of, wall_ms
+from shardkv.raft.replica import membership_of
 from shardkv.server.recovery.tail import Takeover, unproven_takeovers
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt

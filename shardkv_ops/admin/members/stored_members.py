@@ -4,11 +4,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.raft.disk import RealDirectory
-from shardkv.raft.errors import CorruptLog, StorageError
+from shardkv.raft import CorruptLog, Membership, RealDirectory, SnapshotMeta, StorageError
 from shardkv.raft.integrity.salvage import salvage_log
-from shardkv.raft.protocol.membership import Membership, MembershipHistory
-from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.raft.protocol.membership import MembershipHistory
 from shardkv.raft.replica import align_log_with_state
 from shardkv.raft.wal import read_log, unverifiable_segments
 from shardkv.state import layout

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from shardkv.raft.errors import StorageError
+from shardkv.raft import StorageError
 from shardkv.wire.util.address import single_address
 from shardkv_ops.admin.errors import Failed, convert_errors
 from shardkv_ops.admin.members.recovery import recover_replicas

@@ -11,7 +11,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from shardkv.raft.errors import StorageError
+from shardkv.raft import StorageError
 from shardkv.wire.rpc.acceptor import TooFewDescriptors
 from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.address import bare_host, single_address, split_address, split_addresses

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from shardkv.raft.replica import ReplicaOptions
+from shardkv.raft import ReplicaOptions
 from shardkv.shardctrler.balance.modes import DRY_RUN, MODES
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.resolver import is_ip_address, is_loopback, resolve_blocking

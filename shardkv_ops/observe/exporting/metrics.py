@@ -32,8 +32,7 @@ from prometheus_client.gc_collector import GCCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from shardkv.raft.monitoring.status import pace_status, raft_stats
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica, pace_status, raft_stats
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.server.throttle import WriteThrottle

@@ -11,5 +11,5 @@ These functions take status replies, and return messages for operators. Begin wi
     backup_problems.py      a stopped archiver, and an overdue backup
     pods.py                 words the `kubectl` commands for a node that runs in a pod
 
-It may import `raft/` and `wire/`.
+It may import `wire/`.
 """

@@ -8,7 +8,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from shardkv.raft.errors import RaftError
+from shardkv.raft import RaftError
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.shardctrler.server import ControllerServer

@@ -7,7 +7,7 @@ import asyncio
 import logging
 import os
 
-from shardkv.raft.errors import RaftError
+from shardkv.raft import RaftError
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.nodes.state import changed
 from shardkv.shardctrler.nodes_pb2 import Node, NodeChange

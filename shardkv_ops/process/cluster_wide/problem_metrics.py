@@ -12,7 +12,7 @@ from typing import Any
 
 from prometheus_client.core import Metric
 
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.util.steps import run_in_steps
 from shardkv_ops.observe.collecting.overview import Overview

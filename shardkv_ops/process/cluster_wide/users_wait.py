@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Collection
 from contextlib import suppress
 
-from shardkv.raft.protocol.membership import majority
+from shardkv.raft import majority
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.rpc.interface import Dialer

@@ -16,8 +16,7 @@ import json
 import logging
 from collections.abc import Sequence
 
-from shardkv.raft.interfaces import Directory
-from shardkv.raft.replica import Replica
+from shardkv.raft import Directory, Replica
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.bounded_json import parse_json

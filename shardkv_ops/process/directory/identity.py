@@ -24,11 +24,16 @@ from random import Random
 
 import google_crc32c
 
-from shardkv.raft.disk import RealDirectory, Unreadable
-from shardkv.raft.errors import CorruptLog, WrongDirectory
-from shardkv.raft.interfaces import Directory
-from shardkv.raft.membership.incarnations import IncarnationTracker
-from shardkv.raft.protocol.membership import Membership, format_incarnation
+from shardkv.raft import (
+    CorruptLog,
+    Directory,
+    IncarnationTracker,
+    Membership,
+    RealDirectory,
+    Unreadable,
+    WrongDirectory,
+    format_incarnation,
+)
 from shardkv.raft.wal import create_log, is_log_empty
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.wire.rpc.dialer import TcpDialer

@@ -23,9 +23,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.raft.machine import STAMP, InMemoryMachine, check_level
-from shardkv.raft.protocol.messages import Entry, EntryKind, Index
-from shardkv.raft.replica import Replica
+from shardkv.raft import STAMP, Entry, EntryKind, Index, InMemoryMachine, Replica, check_level
 from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.machine import ControllerMachine

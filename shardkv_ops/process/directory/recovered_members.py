@@ -12,9 +12,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from shardkv.raft.interfaces import Directory
-from shardkv.raft.protocol.membership import Membership
-from shardkv.raft.replica import Replica
+from shardkv.raft import Directory, Membership, Replica
 from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.wire.util.checked_file import pack_file, unpack_file
 from shardkv_ops.process.file_names import ABANDONED, RECOVERED_MEMBERS

@@ -11,7 +11,7 @@ from shardkv.access.payloads import parse
 from shardkv.gateway.controller import ControllerService
 from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.health import CONTROLLER
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import POLL_SECONDS, ControllerClient

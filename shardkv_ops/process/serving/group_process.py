@@ -12,7 +12,7 @@ from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
 from shardkv.gateway.logins import max_logins
 from shardkv.gateway.server import pool_size
 from shardkv.gateway.service import KVService
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.interface import Dialer

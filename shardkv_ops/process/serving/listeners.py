@@ -13,7 +13,7 @@ from importlib import import_module
 from random import Random
 
 from shardkv.access.authorizer import AccessControl
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica
 from shardkv.shardctrler.client import (
     ControllerClient,
 )

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from shardkv.raft.transport import TcpTransport
+from shardkv.raft import TcpTransport
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Credentials
 from shardkv.wire.security.secrets import Secrets

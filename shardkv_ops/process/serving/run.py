@@ -21,15 +21,20 @@ from random import Random
 import uvloop
 
 from shardkv import kv_pb2 as kv_pb
-from shardkv.raft.disk import RealDirectory
-from shardkv.raft.errors import CorruptLog, CorruptState, StorageError
-from shardkv.raft.integrity.repair import record_corruption
-from shardkv.raft.leadership.preference import keep_preferred_leader
-from shardkv.raft.membership.incarnations import IncarnationTracker
-from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
-from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
-from shardkv.raft.replica import Replica, wall_ms
-from shardkv.raft.transport import TcpTransport
+from shardkv.raft import (
+    FULL_RESERVE_DIVISOR,
+    SPACE_POLL_SECONDS,
+    CorruptLog,
+    CorruptState,
+    IncarnationTracker,
+    RealDirectory,
+    Replica,
+    StorageError,
+    TcpTransport,
+    keep_preferred_leader,
+    record_corruption,
+    wall_ms,
+)
 from shardkv.shardctrler import controller_pb2 as ctl_pb
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine

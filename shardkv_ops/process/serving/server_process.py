@@ -15,8 +15,7 @@ from importlib.metadata import version
 
 from shardkv.access.audit import AUDIT_FILE, AuditLog
 from shardkv.access.authorizer import AccessControl
-from shardkv.raft.membership.reconfigure import transfer_before_stop
-from shardkv.raft.replica import Replica
+from shardkv.raft import Replica, transfer_before_stop
 from shardkv.wire.security.secret_rotation import SecretRotation, reject_rotation
 from shardkv.wire.status import ReplicaStatus, Throttling
 from shardkv.wire.util.tasks import cancel, resolve

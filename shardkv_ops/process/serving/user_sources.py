@@ -15,10 +15,7 @@ from google.protobuf.message import DecodeError
 from shardkv.access.accounts import ACCOUNTS, RETRY_SECONDS, AccountsFollower
 from shardkv.access.authorizer import AccessControl
 from shardkv.access.peer_users import PeerUsers
-from shardkv.raft.disk import Unreadable
-from shardkv.raft.errors import Busy, StorageError
-from shardkv.raft.interfaces import Directory
-from shardkv.raft.replica import Replica
+from shardkv.raft import Busy, Directory, Replica, StorageError, Unreadable
 from shardkv.server.group import GroupServer
 from shardkv.server.migration.source import target_gid
 from shardkv.shardctrler.access.accounts import Accounts

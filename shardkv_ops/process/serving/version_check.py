@@ -10,7 +10,7 @@ import re
 from contextlib import suppress
 from random import Random
 
-from shardkv.raft.interfaces import Directory
+from shardkv.raft import Directory
 from shardkv.shardctrler import features as controller_features
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import WITHOUT_SIZES, HandshakeFailed, Unreachable

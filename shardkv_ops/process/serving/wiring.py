@@ -14,16 +14,22 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
-from shardkv.raft.disk import RealDirectory
-from shardkv.raft.errors import CorruptState
-from shardkv.raft.integrity.repair import StateStore, open_or_repair
-from shardkv.raft.interfaces import Directory, ReplicaTransport
-from shardkv.raft.leadership.certificate_monitor import monitor_certificate
-from shardkv.raft.machine import StateFile, StateMachine
-from shardkv.raft.membership.incarnations import IncarnationTracker
-from shardkv.raft.monitoring.disk_monitor import monitor_disk_space
-from shardkv.raft.relay.dialer import RelayingDialer
-from shardkv.raft.replica import Replica, ReplicaOptions
+from shardkv.raft import (
+    CorruptState,
+    Directory,
+    IncarnationTracker,
+    RealDirectory,
+    RelayingDialer,
+    Replica,
+    ReplicaOptions,
+    ReplicaTransport,
+    StateFile,
+    StateMachine,
+    StateStore,
+    monitor_certificate,
+    monitor_disk_space,
+    open_or_repair,
+)
 from shardkv.server.group import GroupServer
 from shardkv.server.host import GroupHost
 from shardkv.server.migration.options import DEFAULT_OPTIONS, MigrationOptions
