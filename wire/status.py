@@ -553,7 +553,7 @@ class ReplicaStatus(Document):
     # The groups that have joined or called within `START_SECONDS`, or all if this controller is younger.
     recent_groups: list[int] = []
     running_departed: list[int] = []  # Those that still request changes of the map from this controller.
-    departed_since_archive: list[int] = []  # See `shardctrler/nodes/retention.py::ArchiverRecord`.
+    departed_since_archive: list[int] = []  # See `shardctrler/nodes/archiver.py::ArchiverRecord`.
     has_lost_groups: bool = False  # An admin has declared the data of a group lost.
     users_age_seconds: float = 0.0
     level_hold_seconds: float = 0.0  # The rest of `shardkv admin raise-level --hold`.

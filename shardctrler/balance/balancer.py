@@ -26,7 +26,9 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import BALANCER_SESSION
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
+from shardkv.shardctrler.service import CallHandler, Service
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, ShardId, quote_key
+from shardkv.wire.calls import ok_reply
 from shardkv.wire.status import BalancerChange, BalancerStatus
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -45,7 +47,7 @@ MAX_GROUPS_IN_ONE_STEP = 4  # With more groups, a decision lets other tasks run 
 Propose = Callable[[pb.AdminRequest], Awaitable[bytes]]
 
 
-class Balancer:
+class Balancer(Service):
     """Balances the cluster while its controller replica leads."""
 
     def __init__(self, replica: Replica, machine: ControllerMachine, propose: Propose) -> None:
@@ -80,6 +82,15 @@ class Balancer:
             OPTIONS.max_window_ms,
             max(OPTIONS.min_window_ms, OPTIONS.window_per_group_ms * groups + shards // max(1, groups)),
         )
+
+    def handlers(self) -> dict[str, CallHandler]:
+        return {"ctl.report": self._on_report, "ctl.heat": self._on_heat}
+
+    async def _on_report(self, payload: bytes) -> bytes:
+        return ok_reply(self.report(pb.LoadReport.FromString(payload)).SerializeToString())
+
+    async def _on_heat(self, payload: bytes) -> bytes:
+        return ok_reply(self.heat(KeyVisibility.unpack(payload)).SerializeToString())
 
     def report(self, report: pb.LoadReport) -> pb.LoadReply:
         """Record a group's report, and make a decision if one is due. Raises NotLeader."""

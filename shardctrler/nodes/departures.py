@@ -4,16 +4,11 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.archiver import NO_RECORD, ArchiverRecord
+from shardkv.shardctrler.nodes.constants import ARCHIVER_SECONDS
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.options import NodeOptions
-from shardkv.shardctrler.nodes.retention import (
-    NO_RECORD,
-    NOT_NEEDED,
-    UNARCHIVED,
-    ArchiverRecord,
-    describe_retained,
-    retention_reason,
-)
+from shardkv.shardctrler.nodes.retention import NOT_NEEDED, UNARCHIVED, describe_retained, retention_reason
 from shardkv.shardctrler.shard_map import Gid
 
 
@@ -57,7 +52,7 @@ class Departure:
 
         unused = self._unused or _Unused(since=now, last_index=own.applied_index if own else 0)
         # An archiver that takes too long counts as gone.
-        is_archiver_gone = self.unarchived_seconds >= self._options.archiver_seconds
+        is_archiver_gone = self.unarchived_seconds >= ARCHIVER_SECONDS
         self.obstacle = retention_reason(
             self._gid,
             reports,

@@ -9,11 +9,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.archiver import NO_RECORD, ArchiverRecord
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv.shardctrler.nodes.departures import Departure
 from shardkv.shardctrler.nodes.followers import LaggingFollowers
 from shardkv.shardctrler.nodes.lines import PlannerLine
-from shardkv.shardctrler.nodes.options import CONTROLLERS, NodeOptions
-from shardkv.shardctrler.nodes.retention import NO_RECORD, ArchiverRecord
+from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe
 from shardkv.shardctrler.nodes.timers import HeldTimers
 from shardkv.shardctrler.shard_map import Config, Gid

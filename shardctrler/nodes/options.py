@@ -1,9 +1,7 @@
-"""The constants and tuning values of a cluster of nodes."""
+"""The tuning values of a cluster of nodes."""
 
 from dataclasses import dataclass
 
-CONTROLLERS = 0  # The group number of the controllers.
-SUPERVISORS = 1 << 63  # A node's supervisor logs in as a member of this group, which no real group can be.
 REPLICAS = 3  # The number of voters in a group.
 MIN_DOMAINS = 3  # With fewer hosts or zones than this, one of them has a majority in any placement.
 REPLACE_AFTER_SECONDS = 1800.0  # The default time after which an unreachable replica counts as dead.
@@ -41,7 +39,6 @@ class NodeOptions:
     transfer_seconds: float = 60.0
     # A departed group is deleted once nothing has needed it for this long. An archiver reports in that time.
     departed_seconds: float = 60.0
-    archiver_seconds: float = 86_400.0  # An archiver that has not caught up in this time counts as gone.
     restart_seconds: tuple[float, float] = (0.2, 30.0)  # The bounds of the backoff before a process restarts.
     stable_seconds: float = 60.0  # A process that has run this long no longer counts as failing.
     failing_exits: int = 3  # A process keeps failing if it has exited this often without becoming stable.

@@ -50,11 +50,12 @@ from dataclasses import dataclass, field
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.bookkeeping import Edits, reconcile, register, retire
+from shardkv.shardctrler.nodes.constants import CONTROLLERS, RECOVERY_ADVICE
 from shardkv.shardctrler.nodes.corrupt_logs import history_record
 from shardkv.shardctrler.nodes.domains import Domain
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP, Observations
-from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS, NodeOptions
+from shardkv.shardctrler.nodes.options import OPTIONS, REPLICAS, NodeOptions
 from shardkv.shardctrler.nodes.placement import Site, conflict, groups_that_fit
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed, describe_replica
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, PlacedGroup, Survey, backed_off, is_dependable
@@ -74,9 +75,7 @@ from shardkv.wire.util.text import plural
 State = pb.Assignment
 NO_REPLICA = 0  # In place of the voter that a new replica replaces, this means that it is only added.
 MAX_WAITS = 20  # A plan lists this many reasons for waiting.
-RECOVERING = PlannerLine(
-    "the controllers were recovered: run `shardkv admin rebuild-map`, and then `shardkv admin node resume`"
-)
+RECOVERING = PlannerLine(RECOVERY_ADVICE)
 PAUSED = PlannerLine("the planner is paused: run `shardkv admin node resume`")
 JUST_LEFT = PlannerLine("it has only just left")  # The monitor has not looked at this departed group yet.
 

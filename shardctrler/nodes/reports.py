@@ -1,44 +1,17 @@
-"""Both ends of `raft.report`, by which the controllers' leader learns the members and the health of a group."""
+"""Calls `raft.report`, by which the controllers' leader learns the members and the health of a group."""
 
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict
 
 from google.protobuf.message import DecodeError
 
-from shardkv.raft import NotLeader, Replica, check_health
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Code
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.retries import call_once
-
-
-async def report_members(replica: Replica, gid: Gid, level: int) -> pb.GroupReport:
-    """The Raft part of a replica's report. Raises RaftError."""
-    replica.check_running()
-    report = pb.GroupReport(gid=gid, replica=replica.id, incarnation=replica.own_incarnation(), level=level)
-    with suppress(NotLeader):
-        health = await check_health(replica)
-        membership = health.membership
-        report.is_changing, report.abandoned = health.is_changing, len(membership.abandoned)
-        for number in membership.members():
-            report.members.add(
-                replica=number,
-                address=membership.addresses.get(number, ""),
-                incarnation=membership.incarnations.get(number, 0),
-                is_voter=membership.is_voter(number),
-                is_reached=number in health.reached,
-                is_caught_up=number in health.caught_up,
-                is_slow=number in health.slow,
-                is_closed=number in health.closed,
-                replication=asdict(health.followers[number]) if number in health.followers else None,
-            )
-    report.leader, report.preferred_leader = replica.leader_address, replica.preferred_leader
-    report.applied_index = replica.machine.applied.index
-    return report
 
 
 def _is_own(table: NodeTable, report: pb.GroupReport) -> bool:

@@ -1,27 +1,15 @@
 """Decides whether a group that has left the map is still needed, for the planner and for `status`. Pure."""
 
-from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from collections.abc import Mapping
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.archiver import NO_RECORD, ArchiverRecord
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.util.text import format_time
 
 NOT_NEEDED = PlannerLine("")
 UNARCHIVED = PlannerLine("an archiver has not read all of its log")
-
-
-class ArchiverRecord(NamedTuple):
-    """What the controllers know about the archiver. A group knows only of one that has called its processes."""
-
-    # These groups have left since the last complete round of an archiver that has run within the last day, or
-    # that round has not read their logs to the end. The controllers store this, so it outlasts all restarts.
-    departed_since: Collection[Gid] = ()
-    is_forgotten: bool = False  # `shardkv backup forget-archiver` has declared that none will come.
-
-
-NO_RECORD = ArchiverRecord()
 
 
 def describe_retained(until_ms: int) -> str:

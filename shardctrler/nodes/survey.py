@@ -20,8 +20,9 @@ from dataclasses import dataclass, field
 from math import inf
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Observations
-from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS, NodeOptions
+from shardkv.shardctrler.nodes.options import REPLICAS, NodeOptions
 from shardkv.shardctrler.nodes.placement import Site, Targets, make_sites
 from shardkv.shardctrler.nodes.problems import NodeProblem
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe, name_of

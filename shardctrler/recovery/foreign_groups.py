@@ -13,7 +13,7 @@ learned all of it is rejected too, because it may have learned more.
 
 import asyncio
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from itertools import count
@@ -25,7 +25,6 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
-from shardkv.shardctrler.nodes.bookkeeping import stop_leftovers
 from shardkv.shardctrler.recovery.reassignment import Reassignment
 from shardkv.shardctrler.recovery.rebuild import describe_rebuild, pending_migrations, plan_with_reassignment
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
@@ -76,7 +75,7 @@ class ForeignGroups:
         machine: ControllerMachine,
         dialer: Dialer,
         unseal: Sealing,
-        recovered_nodes: Callable[[], tuple[bytes, list[str]]],
+        recovered_nodes: Callable[[Collection[int]], tuple[bytes, list[str]]],
     ) -> None:
         self._replica, self._machine, self._dialer = replica, machine, dialer
         self._clock = asyncio.get_running_loop().time
@@ -84,8 +83,7 @@ class ForeignGroups:
         # For each foreign group: its registration, its latest configuration, and the time of its last request.
         self._last_seen: dict[int, tuple[pb.Claim, int, float]] = {}
         self.unseal = unseal  # This decrypts a group's copy of the users.
-        # This returns the encoded change that recovers a cluster's nodes, and its description.
-        self.recovered_nodes = recovered_nodes
+        self.recovered_nodes = recovered_nodes  # See `NodePlanner.recovered_nodes`.
 
     async def rejection_reason(self, group: pb.Claim, since: int) -> str:
         """Why a group at configuration `since` must be rejected, or an empty string. Raises RaftError."""
@@ -203,9 +201,8 @@ class ForeignGroups:
         if users and all(holdings.is_recovering or not holdings.shards for holdings in reports):
             lines.append(ALL_MAJORITIES_LOST)
         message.accounts = users
-        node_change, node_lines = self.recovered_nodes()
         omitted_groups = self._machine.known_groups.keys() - {record.gid for record in message.claims}
-        message.nodes = stop_leftovers(node_change, self._machine.nodes, omitted_groups)
+        message.nodes, node_lines = self.recovered_nodes(omitted_groups)
         lines += node_lines
         creations = change_from_pb(message.changes[-1]).moves  # These moves create the empty shards.
         lost = [*creations, *reassignment.lost]

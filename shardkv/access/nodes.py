@@ -7,7 +7,7 @@ from collections.abc import Callable
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.payloads import parse
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.nodes.options import SUPERVISORS
+from shardkv.shardctrler.nodes.constants import SUPERVISORS
 from shardkv.wire.calls import CALLS, RAFT_METHOD, Permission
 from shardkv.wire.rpc.relayed_calls import RELAY
 from shardkv.wire.rpc.users_poll import USERS_POLL

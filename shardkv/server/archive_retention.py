@@ -16,7 +16,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft import Index, Replica, RetentionLeases
 from shardkv.server.log_readers import archived_index
 from shardkv.server.reports.group_report import BEYOND_ANY_LOG
-from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes.constants import ARCHIVER_SECONDS
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import WITHOUT_SIZES
 from shardkv.wire.rpc.interface import Dialer
@@ -35,7 +35,7 @@ class ArchiveRetention:
         self._replica, self._machine, self._dialer, self._controllers = replica, machine, dialer, controllers
         self.is_archived = self._is_stored = FILE in replica.directory.names()
         # Each run of an archiver has a new id, so a later run looks like a second archiver.
-        self._archivers = RetentionLeases(OPTIONS.archiver_seconds)
+        self._archivers = RetentionLeases(ARCHIVER_SECONDS)
         if not replica.all_addresses():
             replica.spawn(self._ask_after_joining())
 

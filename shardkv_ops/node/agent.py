@@ -35,7 +35,8 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
 )
 from shardkv.shardctrler.nodes.client import list_nodes
-from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, NodeOptions
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
+from shardkv.shardctrler.nodes.options import OPTIONS, NodeOptions
 from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checksum_of, describe_replica
 from shardkv.shardctrler.nodes.timers import HeldTimers

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from shardkv.shardctrler.nodes.options import SUPERVISORS
+from shardkv.shardctrler.nodes.constants import SUPERVISORS
 from shardkv.wire.calls import Code, Handler, reject
 from shardkv.wire.rpc.acceptor import OPTIONS, Acceptor, Inbound
 from shardkv.wire.rpc.dialer import Connection

@@ -29,7 +29,8 @@ from shardkv.raft import RealDirectory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
-from shardkv.shardctrler.nodes.options import OPTIONS, SUPERVISORS
+from shardkv.shardctrler.nodes.constants import SUPERVISORS
+from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.wire.calls import Code, HandshakeFailed, ok_reply, reject
 from shardkv.wire.kv.features import LEVEL

@@ -19,7 +19,7 @@ from shardkv.client import Login
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable, DataIsLost
-from shardkv.shardctrler.nodes.options import SUPERVISORS
+from shardkv.shardctrler.nodes.constants import SUPERVISORS
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import NOT_CONFIRMED, WITHOUT_SIZES, Code, reject
 from shardkv.wire.kv import frames, lock_queue, wait_queue

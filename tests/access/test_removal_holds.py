@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from unittest import mock
 
 import pytest
 
@@ -11,6 +10,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.shardctrler.recovery.foreign_groups import ALL_MAJORITIES_LOST
 from shardkv.wire.calls import USERS_IN_DOUBT, Code, parse_reply
+from tests.shardctrler.handlers import replaced_handler
 from tests.sim.cluster.hosts import group_handler
 from tests.sim.faults.lost_data import rebuild_map
 from tests.sim.processes import CONTROLLER
@@ -167,7 +167,7 @@ async def test_a_recovered_group_serves_only_with_the_users_of_the_controllers(w
     await removal_missed_by(world, survivor)
     await world.recover(survivor)
     world.network.heal()
-    with mock.patch.dict(type(world.of(0)[0].controller).HANDLERS, {"ctl.accounts": lambda *_: hang(0, 0, 0)}):
+    with replaced_handler(world, "ctl.accounts", lambda *_: hang(0, 0, 0)):
         await asyncio.sleep(15)
         assert not survivor.group.gate.is_closed and await reads(leaver, survivor) == [None] * 2
     await asyncio.sleep(5)

@@ -15,7 +15,7 @@ from shardkv.raft.membership.reconfigure import transfer_leadership
 from shardkv.raft.monitoring.status import pace_status
 from shardkv.raft.protocol.pace import PaceOptions
 from shardkv.raft.protocol.ready import Options
-from shardkv.shardctrler.nodes.reports import report_members
+from shardkv.shardctrler.nodes.member_report import report_members
 from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.security.auth import AllowAll

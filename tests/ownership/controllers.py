@@ -96,7 +96,7 @@ class Controllers(Process):
         self.adopt(state)
         self._running = set()
         with self.loop:
-            self.foreign_groups = ForeignGroups(self, self.machine, self, bytes, lambda: (b"", []))
+            self.foreign_groups = ForeignGroups(self, self.machine, self, bytes, lambda omitted: (b"", []))
         self.foreign_groups._started_at -= DISCOVERY_SECONDS
         nodes = SimpleNamespace(replace_lost_groups=_allow)
         self.losses = GroupLossRecovery(self, self.machine, self, nodes, self.foreign_groups.status)

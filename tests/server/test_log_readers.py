@@ -12,7 +12,7 @@ from shardkv.server import log_readers
 from shardkv.server.reports.group_report import BEYOND_ANY_LOG, ArchiverPosition
 from shardkv.server.restore import ARCHIVER_WAIT_SECONDS, restore_chunk
 from shardkv.server.state_views import read_log
-from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes.constants import ARCHIVER_SECONDS
 from shardkv.shardctrler.shard_map import Change
 from shardkv.state import commands
 from shardkv.state.codec import table_to_pb
@@ -66,7 +66,7 @@ async def test_only_the_calls_of_an_archiver_advance_its_position(requests, inde
 async def test_an_archiver_counts_as_gone_after_a_long_silence():
     archiver = ArchiverPosition(OneReplica().machine)
     archiver.record_read(renewal(5))
-    for seconds, index in (OPTIONS.archiver_seconds - 1, 5), (1, 0):
+    for seconds, index in (ARCHIVER_SECONDS - 1, 5), (1, 0):
         await asyncio.sleep(seconds)
         assert archiver.index == index
 

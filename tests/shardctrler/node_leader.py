@@ -6,6 +6,8 @@ from shardkv.raft.errors import Stopped
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.controller_pb2 import Claim
+from shardkv.shardctrler.nodes.archiver import ArchiverRecord
+from shardkv.shardctrler.nodes.interface import PlannerContext
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.wire.calls import ok_reply, parse_reply
 from tests.doubles.dialling import Scripted
@@ -26,7 +28,17 @@ class Leader:
         self.fail = self.failures.append
         self.on_call_back = lambda address: ok_reply(b"")
         self.dialer = Scripted(self._reply)
-        self.service = NodeService(self, self, "test", self.dialer, lambda event: None)
+        self.service = NodeService(
+            PlannerContext(
+                replica=self,
+                machine=self,
+                cluster="test",
+                dialer=self.dialer,
+                propose_join=lambda request: self.propose(request.SerializeToString()),
+                archiver_record=ArchiverRecord,
+                on_event=lambda event: None,
+            )
+        )
 
     def voters(self):
         return (self.leader_address,)

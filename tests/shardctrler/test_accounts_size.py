@@ -27,7 +27,7 @@ def test_only_growth_beyond_the_limit_is_rejected(monkeypatch, prefix, excess_by
     request = pb.SetUser(name="ada", prefixes=[prefix], set_prefixes=True)
     size = len(ACCOUNTS.with_user(request).encode())
     monkeypatch.setattr(admin_requests, "MAX_ACCOUNTS_BYTES", size - excess_bytes)
-    requests = admin_requests.AdminRequests(None, SimpleNamespace(accounts=ACCOUNTS), *[None] * 5)
+    requests = admin_requests.AdminRequests(None, SimpleNamespace(accounts=ACCOUNTS), *[None] * 4)
     if is_rejected:
         with pytest.raises(admin_requests.AdminRejection, match=f"the users would have {size:,} bytes"):
             requests._check_accounts_size(lambda accounts: accounts.with_user(request))

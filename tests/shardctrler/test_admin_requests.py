@@ -27,9 +27,7 @@ class Leader:
         gate = double_of(
             SplitMergeGate, propose=lambda request, timeout: self._propose(request.SerializeToString())
         )
-        self.requests = AdminRequests(
-            replica, ControllerMachine(None), host, upgrader, gate, redistributor, None
-        )
+        self.requests = AdminRequests(replica, ControllerMachine(None), host, upgrader, gate, redistributor)
 
     def _propose(self, command):
         self.proposals.append(pb.AdminRequest.FromString(command))

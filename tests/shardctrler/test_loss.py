@@ -3,6 +3,7 @@ changes.
 """
 
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -194,15 +195,18 @@ async def test_a_loss_is_reported_as_rejected_if_the_map_changes_just_before_it(
     assert result["refused"] and "done" not in result and 2 in (await world.config()).groups
 
 
+NOTE = "the number of groups is now fixed"
+
+
 @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
+@mock.patch("shardkv.shardctrler.admin_requests.leave_note", mock.Mock(return_value=NOTE))
+@mock.patch("shardkv.shardctrler.nodes.service.leave_note", mock.Mock(return_value=NOTE))
 async def test_a_leave_and_a_loss_pass_on_the_note_about_the_number_of_groups(world: World) -> None:
-    note = "the number of groups is now fixed"
-    (await world.leader(0)).controller.nodes.leave_note = lambda before: note
     world.wipe_group(2)
     shown = await world.controller.rebuild((), True, "", 10.0, [2])
     done = await world.controller.rebuild((), True, shown["plan"], 10.0, [2])
-    assert done["lines"] == [*shown["lines"], note]
-    for request, message in (({"leave": {"gids": [3]}}, note), ({"rebalance": {}}, "")):
+    assert done["lines"] == [*shown["lines"], NOTE]
+    for request, message in (({"leave": {"gids": [3]}}, NOTE), ({"rebalance": {}}, "")):
         assert (await world.controller.change(pb.AdminRequest(**request), 10.0))[1] == message
 
 

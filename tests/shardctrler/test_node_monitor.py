@@ -5,9 +5,11 @@ from dataclasses import replace
 import pytest
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.archiver import ArchiverRecord
+from shardkv.shardctrler.nodes.constants import ARCHIVER_SECONDS
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, WHOLE_GROUP, Callee, Monitor
 from shardkv.shardctrler.nodes.options import OPTIONS
-from shardkv.shardctrler.nodes.retention import UNARCHIVED, ArchiverRecord
+from shardkv.shardctrler.nodes.retention import UNARCHIVED
 from shardkv.shardctrler.nodes.state import NodeTable, changed
 from shardkv.shardctrler.nodes.survey import Survey
 from shardkv.shardctrler.shard_map import Config
@@ -95,7 +97,7 @@ def test_a_follower_is_not_stalled_if_its_leader_is_too_old_to_report_its_progre
     ("archived_index", "seconds", "reason"),
     [
         (0, OPTIONS.departed_seconds, "an archiver may still read its log"),
-        (8, OPTIONS.archiver_seconds, UNARCHIVED),
+        (8, ARCHIVER_SECONDS, UNARCHIVED),
     ],
 )
 def test_a_departed_group_waits_for_an_archiver_only_for_a_limited_time(archived_index, seconds, reason):

@@ -9,6 +9,7 @@ import pytest
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import node_admin
+from shardkv.shardctrler.nodes.descriptions import controller_nodes, leave_note
 from shardkv.shardctrler.nodes.executor import Executor
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.planner import PAUSED
@@ -40,10 +41,7 @@ def test_the_status_names_the_nodes_that_run_controllers():
     for node, state in ((2, State.KEPT), (3, State.MEMBER), (4, State.JOINING)):
         scene.add_replica(0, node, state)
 
-    async def scenario(leader):
-        assert leader.service.controller_nodes() == ["n3:7400", "n4:7400"]
-
-    with_leader(scene, scenario)
+    assert controller_nodes(scene.table) == ["n3:7400", "n4:7400"]
 
 
 def test_the_list_has_the_planners_reasons_and_shows_a_pause_at_once():
@@ -100,10 +98,7 @@ def test_the_reply_to_can_stop_names_the_node():
     ],
 )
 def test_a_leave_that_fixes_the_number_of_groups_says_how_to_undo_that(before, after, advice):
-    async def scenario(leader):
-        return leader.service.leave_note(pb.Settings(groups=before))
-
-    note = with_leader(one_group(groups=after), scenario)
+    note = leave_note(pb.Settings(groups=before), pb.Settings(groups=after))
     effect = f"the planner stops adding groups, because the number of groups is now fixed at {after}"
     assert note == (advice and f"{effect}: {advice}")
 

@@ -3,6 +3,7 @@
 import pytest
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.constants import ARCHIVER_SECONDS
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Monitor
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.retention import UNARCHIVED
@@ -159,7 +160,7 @@ def test_the_wait_for_an_archiver_outlasts_elections_but_not_a_use_of_the_group(
     terms = with_departed_group()
     own = terms.seen.reports[2]
     own.applied_index, own.archived_index = 9, 8
-    terms.run(OPTIONS.archiver_seconds - 100), terms.elect()
+    terms.run(ARCHIVER_SECONDS - 100), terms.elect()
     other, own.is_in_use = terms.seen.reports.pop(1), is_used_again
     terms.run(500)
     terms.seen.reports[1], own.is_in_use = other, False

@@ -1,7 +1,6 @@
 """A change of the accounts returns once the reachable replicas enforce it, and names the others."""
 
 import asyncio
-from contextlib import contextmanager
 from unittest import mock
 
 import pytest
@@ -11,10 +10,10 @@ from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.admin_requests import MAX_USERS_WAIT_SECONDS
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS, AdminRefused, ControllerClient
 from shardkv.shardctrler.long_polls import LongPolls
-from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, ok_reply, reject
 from tests.doubles import dialer_double
 from tests.helpers.cases import cases
+from tests.shardctrler.handlers import replaced_handler
 from tests.shardctrler.sample_messages import request as revocation_of
 from tests.sim.cluster.hosts import SimGroupHost
 from tests.sim.loop import world_time
@@ -62,18 +61,15 @@ async def follower_of_controllers(world):
     return next(each for each in world.of(CONTROLLER) if each is not leader)
 
 
-@contextmanager
-def slow_long_polls(seconds):
+def slow_long_polls(world, seconds):
     """The users reach the groups this much later, even if they request a refresh."""
-    real = ControllerServer.HANDLERS["ctl.accounts"]
 
-    async def delayed(server, payload):
-        reply = await real(server, payload)
+    async def delayed(real, payload):
+        reply = await real(payload)
         await asyncio.sleep(seconds)
         return reply
 
-    with mock.patch.dict(ControllerServer.HANDLERS, {"ctl.accounts": delayed}):
-        yield
+    return replaced_handler(world, "ctl.accounts", delayed)
 
 
 @pytest.mark.costly
@@ -91,7 +87,7 @@ async def test_every_kind_of_change_is_enforced_everywhere_when_it_returns(world
         {"enable_users": pb.EnableUsers(names=["bob"])},
     ]
     assert {name for each in operations for name in each} == ACCOUNT_OPERATIONS
-    with slow_long_polls(0.2):
+    with slow_long_polls(world, 0.2):
         await change(world, **operations[0])
         for operation in operations[1:]:
             assert 0.2 < await change(world, **operation) < 0.2 + PROMPT_SECONDS
@@ -176,7 +172,7 @@ async def test_only_a_successful_change_with_a_timeout_waits(world):
 async def test_a_group_that_has_left_is_awaited_only_if_it_replies(world):
     await world.leave(2)
     await world.settle()
-    with slow_long_polls(0.3):
+    with slow_long_polls(world, 0.3):
         for _ in range(2):
             await change(world)
             assert not behind(world)

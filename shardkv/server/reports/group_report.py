@@ -10,8 +10,8 @@ from shardkv.server.history import needed_until_ms
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.server.state_views import Views
-from shardkv.shardctrler.nodes.options import OPTIONS
-from shardkv.shardctrler.nodes.reports import report_members
+from shardkv.shardctrler.nodes.constants import ARCHIVER_SECONDS
+from shardkv.shardctrler.nodes.member_report import report_members
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import ok_reply
@@ -34,7 +34,7 @@ class ArchiverPosition:
     @property
     def index(self) -> int:
         """It is 0 if no archiver has called this process for so long that there is none."""
-        has_archiver = self._now() - self._called_at < OPTIONS.archiver_seconds
+        has_archiver = self._now() - self._called_at < ARCHIVER_SECONDS
         return max(self._index, 1) if has_archiver else 0
 
     def record_read(self, request: pb.LogRequest) -> None:

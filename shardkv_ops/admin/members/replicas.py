@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Iterable
 
-from shardkv.shardctrler.nodes.options import CONTROLLERS as CONTROLLERS
+from shardkv.shardctrler.nodes.constants import CONTROLLERS as CONTROLLERS
 from shardkv.wire.calls import Rejection
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import click
 
-from shardkv.shardctrler.nodes.options import CONTROLLERS
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv.wire.util.key_text import json_bytes
 from shardkv.wire.util.text import plural
 from shardkv_ops.admin.errors import UNREACHABLE, Failed

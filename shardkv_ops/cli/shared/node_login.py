@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 
-from shardkv.shardctrler.nodes.options import SUPERVISORS
+from shardkv.shardctrler.nodes.constants import SUPERVISORS
 from shardkv.wire.security.auth import Credentials, Login, Member, NodeLogin, node_names_in
 from shardkv.wire.security.secrets import Secrets
 from shardkv_ops.cli.shared.options import find_login, find_tls

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied
-from shardkv.shardctrler.nodes.options import CONTROLLERS
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv.state.digests import Digest, DigestFormat, ShardRange
 from shardkv.wire.calls import Code
 from shardkv.wire.rpc.attempts import is_absent

@@ -16,7 +16,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from shardkv.shardctrler.client import ATTEMPT_SECONDS, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, SUPERVISORS
+from shardkv.shardctrler.nodes.constants import CONTROLLERS, SUPERVISORS
+from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Reason, Rejection
 from shardkv.wire.rpc.interface import Dialer

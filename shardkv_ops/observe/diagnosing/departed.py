@@ -10,13 +10,8 @@ from dataclasses import dataclass
 from math import inf
 
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.nodes.retention import (
-    NO_RECORD,
-    UNARCHIVED,
-    ArchiverRecord,
-    describe_retained,
-    retention_reason,
-)
+from shardkv.shardctrler.nodes.archiver import NO_RECORD, ArchiverRecord
+from shardkv.shardctrler.nodes.retention import UNARCHIVED, describe_retained, retention_reason
 from shardkv.shardctrler.nodes_pb2 import GroupReport
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES

@@ -26,8 +26,9 @@ disks, and so *gives them up*. If they started again, they could form a second m
 import shlex
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
-from shardkv.shardctrler.nodes.options import CONTROLLERS, REINSTATED, REPLICAS
+from shardkv.shardctrler.nodes.options import REINSTATED, REPLICAS
 from shardkv.shardctrler.nodes.planner import PAUSED
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import HostedReplica, NodeReport, ReplicaStatus, reachable

@@ -5,9 +5,10 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
 from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
-from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
+from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
 from shardkv.shardctrler.nodes.problems import problems_of
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of

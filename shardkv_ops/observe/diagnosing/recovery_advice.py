@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import CONTROLLERS
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv.shardctrler.nodes.state import directory_name, name_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import NodeReport

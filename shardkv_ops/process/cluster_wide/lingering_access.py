@@ -105,7 +105,7 @@ class LingeringAccess:
                 return ""  # `_renew_withdrawn_secret` retries.
         table = server.machine.nodes
         ended = changed(table.nodes[id], access=Node.SHARED if is_shared else Node.ENDED)
-        return await server.nodes.executor.commit(NodeChange(version=table.version, nodes=[ended]))
+        return await server.nodes.commit(NodeChange(version=table.version, nodes=[ended]))
 
     async def _revoke(self, certificate: bytes) -> pb.AdminReply:
         # No user loses a certificate, so every admin keeps what it has.

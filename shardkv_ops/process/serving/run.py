@@ -36,7 +36,6 @@ from shardkv.raft import (
     wall_ms,
 )
 from shardkv.shardctrler import controller_pb2 as ctl_pb
-from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.database import RocksOptions
 from shardkv.storage.rocks import RocksEngine
@@ -87,8 +86,7 @@ from shardkv_ops.process.serving.wiring import Interfaces, Settings, open_replic
 
 log = logging.getLogger("shardkv.process.serving.run")
 
-# Fail at import if these handlers do not match the table of calls. A `GroupServer` checks its own.
-calls.check_streams(calls.ServerKind.CONTROLLER, ControllerServer.HANDLERS)
+# Fail at import if the gRPC services do not match the table of calls. Each server checks its other calls.
 for service in (kv_pb.DESCRIPTOR.services_by_name["KV"], ctl_pb.DESCRIPTOR.services_by_name["Controller"]):
     calls.check_unary(service)
 UNLIMITED = 1 << 20  # The number of file descriptors to plan with if the system sets no limit.

@@ -37,6 +37,7 @@ from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.database import RocksOptions
@@ -135,6 +136,7 @@ def build_controller_server(
         founding,
         controllers=addresses,
         host=host,
+        create_planner=NodeService,
     )
     controller_addresses.follow_own_membership(replica, addresses)
     return server

@@ -10,7 +10,7 @@ from rich.console import Console
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.shardctrler.nodes.options import SUPERVISORS
+from shardkv.shardctrler.nodes.constants import SUPERVISORS
 from shardkv.shardctrler.nodes.retention import retention_reason
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, Rejection

@@ -3,8 +3,8 @@
 import pytest
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
-from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import Members, ReplicaStatus
 from shardkv_ops.observe.collecting.overview import Overview

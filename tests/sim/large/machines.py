@@ -7,7 +7,7 @@ from functools import partial
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.nodes.options import CONTROLLERS
+from shardkv.shardctrler.nodes.constants import CONTROLLERS
 from shardkv_ops.node.agent import NodeAgent
 from shardkv_ops.process.directory.identity import Identity
 from shardkv_ops.process.file_names import IDENTITY

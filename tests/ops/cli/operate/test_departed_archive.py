@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from shardkv.server.backups import BackupService
-from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes.constants import ARCHIVER_SECONDS
 from shardkv.wire.status import ReplicaStatus
 from shardkv_addons.backup.admin.archiving import ArchiveRunner
 from shardkv_addons.backup.archiving.archiver import Archiver
@@ -117,7 +117,7 @@ async def test_a_group_that_was_still_draining_in_the_last_round_stays_needed_ac
     inherited = Reports()  # A new controller knows no peers at first.
     await inherit_from_peers(inherited, world._dialer, mock.Mock(side_effect=[[], world.controllers]))
     keep_reports(world, inherited)
-    inherited._progress["archive"].done_at = world_time() - OPTIONS.archiver_seconds + 20
+    inherited._progress["archive"].done_at = world_time() - ARCHIVER_SECONDS + 20
     assert await is_needed_after_a_restart(world)
 
     if end == "a round":
@@ -182,7 +182,7 @@ async def test_a_group_that_no_archiver_has_called_waits_for_the_one_that_the_co
 @two_groups
 async def test_the_wait_for_an_archiver_ends_a_day_after_its_last_report(world):
     console = Console(world)
-    await report_round(world, age=OPTIONS.archiver_seconds - 20)
+    await report_round(world, age=ARCHIVER_SECONDS - 20)
     assert NEEDED in (await console.type(*LEAVE)).stdout
     await asyncio.sleep(20)
     assert CAN_STOP in (await console.type("status")).stdout
@@ -203,7 +203,7 @@ async def test_forget_archiver_ends_the_wait(world, *, was_called):
 @two_groups
 async def test_nothing_waits_for_a_backup_or_for_an_archiver_that_is_long_gone(world):
     await start_archiver(world, InMemory())
-    service_of(world.of(2)[0].group, BackupService)._archiver._called_at -= OPTIONS.archiver_seconds
+    service_of(world.of(2)[0].group, BackupService)._archiver._called_at -= ARCHIVER_SECONDS
     assert await wall_clocks(world._dialer, [world.of(2)[0].address])
     began = world_time()
     left = await Console(world).type(*LEAVE)

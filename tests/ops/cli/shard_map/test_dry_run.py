@@ -9,8 +9,8 @@ import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import BadQuery
-from shardkv.shardctrler.server import ControllerServer
 from tests.helpers.refusals import assert_refused
+from tests.shardctrler.handlers import replaced_handler
 from tests.sim.environment.network import SimDialer
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
@@ -275,8 +275,7 @@ async def test_a_loss_is_not_confirmed_by_a_dry_run(world):
 
 @in_world(groups=(1, 2), shards=2, **small)
 async def test_an_older_controller_refuses_a_dry_run(world):
-    with mock.patch.dict(ControllerServer.HANDLERS):
-        del ControllerServer.HANDLERS["ctl.preview"]
+    with replaced_handler(world, "ctl.preview", None):
         assert_refused(await dry_run(world, "admin", "leave", "2"), 1, "upgrade all servers first")
 
 
