@@ -9,11 +9,11 @@ from statistics import median
 
 from bench.command import Command
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes import planner
-from shardkv.shardctrler.nodes.monitor import Observations
-from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed
 from shardkv.shardctrler.shard_map import Config, Group
+from shardkv_ops.planning import planner
+from shardkv_ops.planning.monitor import Observations
+from shardkv_ops.planning.options import REPLACE_AFTER_SECONDS
 
 NODES, SLOTS, REPEATS = 200, 15, 7
 

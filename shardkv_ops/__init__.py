@@ -5,6 +5,7 @@ table of commands or for the option `--web`. Its modules are not public, and its
 
 Begin with `process/serving/run.py`, which assembles one replica. The folders build on each other in this order:
 
+    planning/   decides at the controllers which machine runs which replica, and replaces lost replicas
     observe/    collects and diagnoses the status, and exports metrics and logs
     process/    runs one replica: its options, its data directory and its listeners
     node/       supervises all replicas of a machine

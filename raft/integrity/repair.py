@@ -16,7 +16,7 @@ needs no snapshot.
 
 A corrupt log cannot be repaired this way, because votes and acknowledged entries are lost with it. `open_wal`
 raises an error for it, and the replica must be replaced by a membership change. In a cluster of nodes, the
-planner does that (`shardctrler/nodes/verdicts.py`).
+planner does that (`shardkv_ops/planning/verdicts.py`).
 """
 
 import logging

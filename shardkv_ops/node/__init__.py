@@ -1,6 +1,6 @@
 """The node: it supervises one machine, and runs the replicas that the controllers assign to it.
 
-Begin with `agent.py`. It sends heartbeats to the controllers (`shardctrler/nodes/`), whose replies have orders.
+Begin with `agent.py`. It sends heartbeats to the planner (`shardkv_ops/planning/`), whose replies have orders.
 It stores those, and has `machine.py` start, stop or delete the replicas, each of which is a child process.
 
     supervisor.py       the process of `shardkv node`: connects the two, and serves the node's own port
@@ -22,5 +22,5 @@ After `shardkv recover`, a machine that returns must stop its old replicas:
     witness.py          the side of the nodes that know of the recovery
     notice_port.py      the transport, which needs no login
 
-It may import `access/`, `observe/`, `process/`, `raft/`, `shardctrler/` and `wire/`.
+It may import `access/`, `observe/`, `planning/`, `process/`, `raft/`, `shardctrler/` and `wire/`.
 """

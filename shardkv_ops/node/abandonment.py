@@ -50,7 +50,6 @@ from google.protobuf.message import DecodeError
 
 from shardkv.raft import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import REINSTATED, NodeOptions
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
@@ -61,6 +60,7 @@ from shardkv.wire.util.address import split_address
 from shardkv.wire.util.backoff import delay_after
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait, run_each
+from shardkv_ops.planning.options import REINSTATED, NodeOptions
 from shardkv_ops.process.directory import recovered_members
 from shardkv_ops.process.file_names import ABANDONED, RECOVERED_MEMBERS
 

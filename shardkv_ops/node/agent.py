@@ -34,12 +34,8 @@ from shardkv.shardctrler.client import (
     ControllerClient,
     ControllerUnavailable,
 )
-from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.constants import CONTROLLERS
-from shardkv.shardctrler.nodes.options import OPTIONS, NodeOptions
-from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checksum_of, describe_replica
-from shardkv.shardctrler.nodes.timers import HeldTimers
 from shardkv.wire.calls import NOT_FOUNDED, Code, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.relayed_calls import SUPERVISOR_CALLS
@@ -52,6 +48,10 @@ from shardkv.wire.util.tasks import cancel, cancel_and_wait
 from shardkv_ops.node.abandonment import QUESTION, Channel, NoticeReceiver, ReplicaFiles, describe_abandonment
 from shardkv_ops.node.witness import Witness
 from shardkv_ops.observe.collecting.node_reports import report_of
+from shardkv_ops.planning.client import list_nodes
+from shardkv_ops.planning.options import OPTIONS, NodeOptions
+from shardkv_ops.planning.placement import REMOVED_ADVICE
+from shardkv_ops.planning.timers import HeldTimers
 from shardkv_ops.process.directory.identity import RENUMBERING_ADVICE, CannotStart, Identity, adopt_directory
 from shardkv_ops.process.exit_report import ExitReason
 from shardkv_ops.process.file_names import FOUNDING, NODE_FILE

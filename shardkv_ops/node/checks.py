@@ -8,8 +8,6 @@ from itertools import product
 
 from shardkv.raft import majority
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import OPTIONS
-from shardkv.shardctrler.nodes.service import BY_HAND
 from shardkv.shardctrler.nodes.state import changed, check_node
 from shardkv.wire.calls import Code, HandshakeFailed
 from shardkv.wire.rpc.candidates import by_family
@@ -22,6 +20,8 @@ from shardkv.wire.util.platform import MachineLock
 from shardkv_ops.node.addresses import bind
 from shardkv_ops.node.agent import check_address, decode_node_file
 from shardkv_ops.node.options import SupervisorOptions, ports_of
+from shardkv_ops.planning.options import OPTIONS
+from shardkv_ops.planning.service import BY_HAND
 from shardkv_ops.process.directory.identity import CannotStart, open_data
 from shardkv_ops.process.file_names import IDENTITY, NODE_FILE
 from shardkv_ops.process.secret_file import MANIFEST

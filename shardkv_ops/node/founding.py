@@ -14,14 +14,14 @@ from google.protobuf.message import DecodeError
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.access.accounts import is_reserved_name
 from shardkv.shardctrler.nodes.constants import CONTROLLERS
-from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS, REPLICAS, SKIPPED_NUMBERS
-from shardkv.shardctrler.nodes.placement import Site, Targets, make_sites
 from shardkv.shardctrler.nodes.state import RUNNING, changed, founding_accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import Code, Unreachable, parse_reply
 from shardkv.wire.rpc.candidates import Candidate, by_family
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.util.text import plural
+from shardkv_ops.planning.options import REPLACE_AFTER_SECONDS, REPLICAS, SKIPPED_NUMBERS
+from shardkv_ops.planning.placement import Site, Targets, make_sites
 
 CALL_SECONDS = 10.0
 

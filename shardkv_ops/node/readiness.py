@@ -22,10 +22,6 @@ from google.protobuf.message import DecodeError
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes
-from shardkv.shardctrler.nodes.names import id_of
-from shardkv.shardctrler.nodes.planner import RECOVERING
-from shardkv.shardctrler.nodes.shortages import find_shortages
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica
 from shardkv.wire.calls import ONLY_IF_VOTER, Code, ok_reply, reject
 from shardkv.wire.rpc.interface import Dialer
@@ -35,6 +31,10 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural
 from shardkv_ops.node.abandonment import describe_abandonment
 from shardkv_ops.node.agent import IS_EMPTY, IS_REMOVED, NodeAgent
+from shardkv_ops.planning.client import list_nodes
+from shardkv_ops.planning.names import id_of
+from shardkv_ops.planning.planner import RECOVERING
+from shardkv_ops.planning.shortages import find_shortages
 
 # The timeout of a check's calls. It exceeds a replica's wait for its read barrier, and is below a probe's.
 CALL_SECONDS = 2.0

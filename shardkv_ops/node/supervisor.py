@@ -28,9 +28,7 @@ from shardkv.access.authorizer import AccessControl
 from shardkv.raft import RealDirectory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.constants import SUPERVISORS
-from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.wire.calls import Code, HandshakeFailed, ok_reply, reject
 from shardkv.wire.kv.features import LEVEL
@@ -64,6 +62,8 @@ from shardkv_ops.node.options import DISCOVERY_OFFSET, SupervisorOptions, metric
 from shardkv_ops.node.readiness import NodeReadiness
 from shardkv_ops.observe.exporting.http import http_response, serve_http
 from shardkv_ops.observe.symptoms.tls_problems import tls_problems
+from shardkv_ops.planning.client import list_nodes
+from shardkv_ops.planning.options import OPTIONS
 from shardkv_ops.process.directory.identity import CannotStart
 from shardkv_ops.process.directory.pauses import DirectoryLock, is_pause_requested
 from shardkv_ops.process.secret_file import SecretFile, read_secrets

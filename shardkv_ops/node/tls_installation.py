@@ -6,13 +6,13 @@ import time
 from contextlib import suppress
 
 from shardkv.access.accounts import ACCOUNTS, AccountsFollower
-from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.security.certificate_checks import DefectKind, Holder, continuity_defect, server_defect
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 from shardkv_ops.node.checks import cluster_of
 from shardkv_ops.node.options import SupervisorOptions
 from shardkv_ops.observe.collecting.node_reports import fetch_node_report
+from shardkv_ops.planning.options import OPTIONS
 from shardkv_ops.process.directory.identity import CannotStart
 
 

@@ -17,7 +17,6 @@ from google.protobuf.message import DecodeError
 from shardkv.raft import Directory, StorageError
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, ok_reply, reject
 from shardkv.wire.util.checked_file import pack_file, unpack_file
 from shardkv.wire.util.tasks import run_each
@@ -33,6 +32,7 @@ from shardkv_ops.node.abandonment import (
     recovered_membership,
     seal_directory,
 )
+from shardkv_ops.planning.options import NodeOptions
 
 SEALED_NOTICES = "sealed-notices"
 MAGIC, VERSION = b"SKVNOTES", 1

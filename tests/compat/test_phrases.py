@@ -5,16 +5,16 @@ from pathlib import Path
 import pytest
 
 from shardkv.shardctrler import nodes_pb2
-from shardkv.shardctrler.nodes.corrupt_logs import (
-    find_corrupt_logs,
-    history_record,
-)
 from shardkv.shardctrler.queries.visibility import QUOTED_KEY
 from shardkv.shardctrler.shard_map import quote_key
 from shardkv.wire import calls, upgrades
 from shardkv.wire.calls import Code, Reason, Rejection
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc import handshake
+from shardkv_ops.planning.corrupt_logs import (
+    find_corrupt_logs,
+    history_record,
+)
 
 ROOT = Path(__file__).parents[2]
 

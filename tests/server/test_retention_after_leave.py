@@ -6,9 +6,9 @@ import json
 import pytest
 
 from shardkv import ChangesLost, DeadlineExceeded
-from shardkv.shardctrler.nodes.options import OPTIONS as NODE_OPTIONS
 from shardkv_ops.admin.local.startup import reasons_to_keep
 from shardkv_ops.admin.session import Session
+from shardkv_ops.planning.options import OPTIONS as NODE_OPTIONS
 from tests.server.retained_changes import listed, passed_time, restart_without_buffers, retain, synced_token
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console

@@ -1,4 +1,4 @@
-"""The tests of the controllers: the shard map, the balancer, and the placement of replicas on nodes.
+"""The tests of the controllers: the shard map, the balancer, the users and the recoveries.
 
 Most call a state machine or a planner directly, or run in a simulated cluster (`tests/sim/world.py::in_world`).
 Begin with `test_controller.py`, which has the scenarios of MIT 6.824 lab 4A.
@@ -8,6 +8,4 @@ Begin with `test_controller.py`, which has the scenarios of MIT 6.824 lab 4A.
     sample_messages.py   groups and revocations to send to the controllers
     load_reports.py      shard maps and load reports for the balancer
     balance_scenes.py    clusters with a steady load, for single decisions of the balancer
-    node_scenes.py       a cluster of nodes at one instant, for single decisions of the node planner
-    node_models.py       helpers for the model of a cluster of nodes, in which every step succeeds at once
 """

@@ -200,7 +200,7 @@ NOTE = "the number of groups is now fixed"
 
 @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
 @mock.patch("shardkv.shardctrler.admin_requests.leave_note", mock.Mock(return_value=NOTE))
-@mock.patch("shardkv.shardctrler.nodes.service.leave_note", mock.Mock(return_value=NOTE))
+@mock.patch("shardkv_ops.planning.service.leave_note", mock.Mock(return_value=NOTE))
 async def test_a_leave_and_a_loss_pass_on_the_note_about_the_number_of_groups(world: World) -> None:
     world.wipe_group(2)
     shown = await world.controller.rebuild((), True, "", 10.0, [2])

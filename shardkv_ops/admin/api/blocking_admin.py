@@ -9,7 +9,6 @@ from typing import Literal, Self, cast
 from shardkv.client.core.requests import Key, check_keys, to_bytes
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.modes import MODES
-from shardkv.shardctrler.nodes.client import MAX_GROUPS
 from shardkv.wire.util.address import split_addresses
 from shardkv_ops.admin.api.calls import (
     ChangeCall,
@@ -22,6 +21,7 @@ from shardkv_ops.admin.api.calls import (
 from shardkv_ops.admin.api.drivers import AdminDriver
 from shardkv_ops.admin.api.results import ClusterStatus, MapChange, ShardMap
 from shardkv_ops.admin.shard_map.layouts import Assignment, Layout, Scattering
+from shardkv_ops.planning.client import MAX_GROUPS
 
 
 class ShardAdmin(AdminDriver):

@@ -9,7 +9,6 @@ from functools import partial
 from shardkv.client.core.requests import check_seconds
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import node_admin
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.shardctrler.shard_map import Change, Config, Shard, ShardId
 from shardkv_ops.admin.api.results import (
@@ -41,6 +40,7 @@ from shardkv_ops.observe.collecting.overview import AwaitedShards, Overview
 from shardkv_ops.observe.diagnosing.diagnosis import problems
 from shardkv_ops.observe.diagnosing.migrations import measure_migration
 from shardkv_ops.observe.diagnosing.verdict import health_json
+from shardkv_ops.planning.client import node_admin
 
 ARGUMENTS = {
     "--wait": "wait=True",

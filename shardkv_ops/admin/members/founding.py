@@ -10,7 +10,6 @@ from random import Random
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.wire.calls import HandshakeFailed
 from shardkv.wire.rpc.interface import Dialer, ForwardingDialer
 from shardkv_ops.admin.errors import Failed, convert_errors
@@ -24,6 +23,7 @@ from shardkv_ops.node.founding import (
     recover_cluster,
 )
 from shardkv_ops.observe.collecting.overview import AwaitedShards
+from shardkv_ops.planning.client import list_nodes
 
 FOUNDING_ADVICE = "Start it, and repeat the command"
 RECOVERY_ADVICE = (

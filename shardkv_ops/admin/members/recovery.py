@@ -24,7 +24,6 @@ from shardkv.raft.replica import membership_of
 from shardkv.server.recovery.tail import Takeover, unproven_takeovers
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
-from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.state.machine import ShardMachine, recovery_command
 from shardkv.wire.rpc.resolver import is_missing_name
@@ -33,6 +32,7 @@ from shardkv.wire.util.text import plural
 from shardkv_ops.admin.errors import Failed
 from shardkv_ops.admin.members.file_owner import as_owner_of
 from shardkv_ops.admin.members.stored_members import StoredLog, UnlockedDirectory, read_stored_log
+from shardkv_ops.planning.options import REINSTATED
 from shardkv_ops.process.child import STOP_SECONDS
 from shardkv_ops.process.directory.identity import Identity, read_identity
 from shardkv_ops.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested

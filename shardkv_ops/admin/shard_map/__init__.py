@@ -7,5 +7,5 @@ instead of shards is in `layouts.py`, and `arranger.py` takes its steps. Before 
 them. After a temporary load, `temporary_boundaries.py` undoes the balancer's splits. `following.py` describes
 the changes as they happen.
 
-It may import `admin/*.py`, `client/`, `observe/`, `shardctrler/` and `wire/`.
+It may import `admin/*.py`, `client/`, `observe/`, `planning/`, `shardctrler/` and `wire/`.
 """

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER
 from shardkv.shardctrler.codec import change_from_pb
-from shardkv.shardctrler.nodes.client import node_history
 from shardkv.shardctrler.shard_map import RETURN_REASON, summarize_change
 from shardkv.wire.util.text import format_time
 from shardkv_ops.admin.session import Session
+from shardkv_ops.planning.client import node_history
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,6 @@ import click
 from click.core import ParameterSource
 
 from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes, node_history
-from shardkv.shardctrler.nodes.corrupt_logs import CorruptLogFinding, find_corrupt_logs
 from shardkv.wire.calls import Rejection
 from shardkv.wire.status import Damage, DamageEvent
 from shardkv.wire.util.address import single_address
@@ -39,6 +37,8 @@ from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.diagnosing.node_summary import placement_problems
 from shardkv_ops.observe.symptoms.login_problems import role_if_rejected
 from shardkv_ops.observe.symptoms.replica_problems import describe_repair
+from shardkv_ops.planning.client import list_nodes, node_history
+from shardkv_ops.planning.corrupt_logs import CorruptLogFinding, find_corrupt_logs
 
 GID = Number(0)
 

@@ -9,11 +9,6 @@ import click
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import MAX_GROUPS, list_nodes, node_admin
-from shardkv.shardctrler.nodes.lines import doing_of
-from shardkv.shardctrler.nodes.names import describe_identities, on_host
-from shardkv.shardctrler.nodes.options import OPTIONS
-from shardkv.shardctrler.nodes.shortages import Shortage, find_shortages
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shardctrler_pb2 import Revocation
@@ -36,6 +31,11 @@ from shardkv_ops.cli.shared.session import with_session
 from shardkv_ops.cli.shared.waiting import MAX_REASONS
 from shardkv_ops.observe.diagnosing.node_summary import node_notes, node_problems, nodes_json
 from shardkv_ops.observe.symptoms.pods import pod_of
+from shardkv_ops.planning.client import MAX_GROUPS, list_nodes, node_admin
+from shardkv_ops.planning.lines import doing_of
+from shardkv_ops.planning.names import describe_identities, on_host
+from shardkv_ops.planning.options import OPTIONS
+from shardkv_ops.planning.shortages import Shortage, find_shortages
 
 POLL_SECONDS = 1.0
 ACCESS_SECONDS = 20.0  # How long `--wait` gives the controllers to end the access of a decommissioned node.

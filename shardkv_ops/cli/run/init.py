@@ -6,7 +6,6 @@ from random import Random, SystemRandom
 import click
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from shardkv.wire.security.auth import NodeLogin, Operator
 from shardkv_ops.admin.access.tokens import new_token, verifier_of
 from shardkv_ops.admin.errors import UNREACHABLE, Failed
@@ -26,6 +25,7 @@ from shardkv_ops.cli.shared.options import controllers_option, encryption_login,
 from shardkv_ops.cli.shared.output import defer_json, print_line, warn
 from shardkv_ops.cli.shared.progress import Progress
 from shardkv_ops.cli.shared.session import with_session
+from shardkv_ops.planning.options import REPLACE_AFTER_SECONDS
 
 
 @click.command()

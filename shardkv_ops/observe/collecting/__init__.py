@@ -15,5 +15,5 @@ Begin with `overview.py`:
     backup_times.py         records when the cluster was last backed up and archived
     consistency_check.py    compares the digests of a group's replicas
 
-It may import `observe/symptoms/`, `shardctrler/`, `state/` and `wire/`.
+It may import `observe/symptoms/`, `planning/`, `shardctrler/`, `state/` and `wire/`.
 """

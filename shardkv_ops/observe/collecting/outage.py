@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from shardkv.shardctrler.client import ATTEMPT_SECONDS, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.constants import CONTROLLERS, SUPERVISORS
-from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Reason, Rejection
 from shardkv.wire.rpc.interface import Dialer
@@ -31,6 +30,7 @@ from shardkv_ops.observe.collecting.overview import (
     add_lookup_failures,
     subtract_median_clock,
 )
+from shardkv_ops.planning.options import OPTIONS
 
 MAX_CALLS = 10 * OPTIONS.max_nodes  # The crawl visits at most this many addresses.
 

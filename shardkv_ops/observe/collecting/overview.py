@@ -10,8 +10,6 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes
-from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes_pb2 import Node, NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Rejection
@@ -47,6 +45,8 @@ from shardkv_ops.observe.symptoms.login_problems import (
     secret_mismatch,
 )
 from shardkv_ops.observe.symptoms.replica_problems import disk_hangs, follower_of_unseen_leader
+from shardkv_ops.planning.client import list_nodes
+from shardkv_ops.planning.options import OPTIONS
 
 # The timeout of a status request when another process waits for the overview.
 STATUS_TIMEOUT_SECONDS = 1.0

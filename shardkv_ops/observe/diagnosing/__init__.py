@@ -27,5 +27,5 @@ These files serve particular commands and checks:
     throttling.py       who is throttled by a quota
     levels.py           the feature levels, and what blocks their rise
 
-It may import `observe/collecting/`, `observe/symptoms/`, `shardctrler/` and `wire/`.
+It may import `observe/collecting/`, `observe/symptoms/`, `planning/`, `shardctrler/` and `wire/`.
 """

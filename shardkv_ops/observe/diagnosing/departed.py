@@ -1,7 +1,7 @@
 """Tracks groups that have left the map, and decides when their processes can be stopped.
 
-`shardctrler/nodes/retention.py` has the rule. This module applies it to statuses, and names the shards and the
-readers. A group is reported for as long as it is needed, and for a day after it left if it is running. One
+`shardkv_ops/planning/retention.py` has the rule. This module applies it to statuses, and names the shards and
+the readers. A group is reported for as long as it is needed, and for a day after it left if it is running. One
 that has stopped is not contacted unless it may hold data (`collecting/leaving_groups.py`).
 """
 
@@ -11,7 +11,6 @@ from math import inf
 
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.nodes.archiver import NO_RECORD, ArchiverRecord
-from shardkv.shardctrler.nodes.retention import UNARCHIVED, describe_retained, retention_reason
 from shardkv.shardctrler.nodes_pb2 import GroupReport
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES
@@ -21,6 +20,7 @@ from shardkv.wire.util.text import plural
 from shardkv_ops.observe.collecting.fan_out import FanOut
 from shardkv_ops.observe.collecting.leaving_groups import departed_addresses, is_trail_broken, possibly_running
 from shardkv_ops.observe.collecting.overview import GroupCollector, Overview
+from shardkv_ops.planning.retention import UNARCHIVED, describe_retained, retention_reason
 
 MAX_CHANGES = 8  # One call fetches at most this many map changes to find the sources of unfinished migrations.
 LOST_ARCHIVER_ADVICE = (

@@ -27,9 +27,6 @@ import shlex
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.constants import CONTROLLERS
-from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
-from shardkv.shardctrler.nodes.options import REINSTATED, REPLICAS
-from shardkv.shardctrler.nodes.planner import PAUSED
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import HostedReplica, NodeReport, ReplicaStatus, reachable
 from shardkv.wire.util.text import plural
@@ -55,6 +52,9 @@ from shardkv_ops.observe.symptoms.replica_problems import (
     ProblemKind,
     election_advice,
 )
+from shardkv_ops.planning.lines import PlannerLine, doing_of, waits_of
+from shardkv_ops.planning.options import REINSTATED, REPLICAS
+from shardkv_ops.planning.planner import PAUSED
 
 MAX_PLANNER_LINES = 2  # A problem quotes no more than this many of the planner's lines.
 START_NODE = "start the machine and its node if they have stopped. If they run, they are frozen or cut off"

@@ -6,11 +6,6 @@ from typing import Any
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.constants import CONTROLLERS
-from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
-from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
-from shardkv.shardctrler.nodes.options import OPTIONS
-from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
-from shardkv.shardctrler.nodes.problems import problems_of
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Rejection
@@ -30,6 +25,11 @@ from shardkv_ops.observe.symptoms.login_problems import (
 from shardkv_ops.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv_ops.observe.symptoms.pods import Pod, any_pod, pod_of
 from shardkv_ops.observe.symptoms.replica_problems import START_IF_STOPPED, Problem, ProblemKind
+from shardkv_ops.planning.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
+from shardkv_ops.planning.lines import PlannerLine, doing_of, waits_of
+from shardkv_ops.planning.options import OPTIONS
+from shardkv_ops.planning.placement import REMOVED_ADVICE
+from shardkv_ops.planning.problems import problems_of
 
 STATES = ("active", "unreachable", "dead", "decommissioning")
 STATE_NAMES = {pb.Node.DEAD: "dead", pb.Node.DRAINING: "decommissioning"}

@@ -11,5 +11,5 @@ the reply waits until the processes enforce it. Begin with `preflight.py`:
     lingering_access.py     retries that rotation, and ends the access of decommissioned nodes
     problem_metrics.py      exports the problems that `shardkv status` lists
 
-It may import `observe/`, `raft/`, `shardctrler/` and `wire/`.
+It may import `observe/`, `planning/`, `raft/`, `shardctrler/` and `wire/`.
 """

@@ -2,8 +2,6 @@
 
 import asyncio
 
-from shardkv.shardctrler.nodes.options import REPLICAS
-from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, ok_reply, reject
@@ -11,6 +9,8 @@ from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS, RotationFailed, SecretRotation
 from shardkv_ops.observe.symptoms.login_problems import LOGIN_ADVICE
+from shardkv_ops.planning.options import REPLICAS
+from shardkv_ops.planning.planner import RECOVERING
 from shardkv_ops.process.cluster_wide.process_list import take_census
 
 # A required process counts as unreachable once the status calls to it have failed for this long.

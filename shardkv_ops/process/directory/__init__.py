@@ -11,5 +11,5 @@ Begin with `identity.py`:
 
 `shardkv_ops/process/file_names.py` lists all files of a data directory.
 
-It may import `process/*.py`, `raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
+It may import `planning/`, `process/*.py`, `raft/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

@@ -13,8 +13,8 @@ import logging
 from contextlib import suppress
 
 from shardkv.raft import Directory, Membership, Replica
-from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.wire.util.checked_file import pack_file, unpack_file
+from shardkv_ops.planning.options import REINSTATED
 from shardkv_ops.process.file_names import ABANDONED, RECOVERED_MEMBERS
 
 log = logging.getLogger("shardkv.process.directory.recovered_members")

@@ -16,6 +16,6 @@ requests from the network to it. Begin with `run.py`:
     address_space.py        adapts to a limit on virtual memory
     cpu_usage.py            measures the machine's CPU usage for the balancer
 
-It may import `access/`, `gateway/`, `observe/`, `process/*.py`, `process/cluster_wide/`, `process/directory/`,
-`raft/`, `server/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
+It may import `access/`, `gateway/`, `observe/`, `planning/`, `process/*.py`, `process/cluster_wide/`,
+`process/directory/`, `raft/`, `server/`, `shardctrler/`, `state/`, `storage/` and `wire/`.
 """

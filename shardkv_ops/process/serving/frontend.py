@@ -11,7 +11,6 @@ from shardkv.access.authorizer import AccessControl
 from shardkv.gateway.health import Health
 from shardkv.gateway.interceptor import AccessInterceptor
 from shardkv.gateway.server import GrpcServer
-from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.wire.calls import BatchHandler
 from shardkv.wire.rpc.abandoned_replicas import announcement_of
 from shardkv.wire.rpc.acceptor import UserRules
@@ -20,6 +19,7 @@ from shardkv.wire.rpc.server_stream import timed
 from shardkv.wire.security.auth import may_assert_users
 from shardkv.wire.util.ready_probe import NOT_SERVING, SERVING
 from shardkv_ops.observe.exporting.metrics import acceptor_metrics, quota_metrics
+from shardkv_ops.planning.options import REINSTATED
 from shardkv_ops.process.serving.listeners import Listeners, build_greeter
 from shardkv_ops.process.serving.resources import Resources
 from shardkv_ops.process.serving.wiring import Server

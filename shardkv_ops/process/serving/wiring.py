@@ -37,7 +37,6 @@ from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.machine import ControllerMachine
-from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.database import RocksOptions
@@ -48,6 +47,7 @@ from shardkv.wire.rpc.interface import Dialer
 from shardkv.wire.rpc.relayed_calls import GROUP_CALLS
 from shardkv.wire.util.files import sync_directory
 from shardkv.wire.util.volumes import Volume
+from shardkv_ops.planning.service import NodeService
 from shardkv_ops.process.directory import controller_addresses, recovered_members
 from shardkv_ops.process.directory.identity import Identity
 from shardkv_ops.process.file_names import FOUNDING

@@ -5,7 +5,7 @@ import pytest
 from shardkv.raft.integrity.corruption import SUSPECT_DISK_WINDOW_MS
 from shardkv.raft.leadership.preference import MAX_BACKOFF_SECONDS
 from shardkv.shardctrler.balance import options as balance_options
-from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
+from shardkv_ops.planning.options import REPLACE_AFTER_SECONDS
 from tests.majority.liveness import cells, long_cells, soak
 from tests.majority.liveness.timers import DEFAULT_TIMERS, SHORT_TIMERS
 

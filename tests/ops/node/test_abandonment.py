@@ -12,13 +12,13 @@ import pytest
 
 from shardkv.raft.protocol.membership import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import OPTIONS, REINSTATED
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.checked_file import pack_file
 from shardkv_ops.node import agent as agents
 from shardkv_ops.node.abandonment import INVITATION, NOTICE_CALLS, QUESTION, Channel, fingerprint
 from shardkv_ops.node.agent import NodeAgent
+from shardkv_ops.planning.options import OPTIONS, REINSTATED
 from shardkv_ops.process.directory import recovered_members
 from shardkv_ops.process.file_names import ABANDONED, NODE_FILE, RECOVERED_MEMBERS
 from tests.sim import loop

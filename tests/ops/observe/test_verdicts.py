@@ -11,7 +11,6 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes.constants import SUPERVISORS
-from shardkv.shardctrler.nodes.retention import retention_reason
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.kv.frames import Limits
@@ -26,6 +25,7 @@ from shardkv_ops.observe.diagnosing.diagnosis import problems
 from shardkv_ops.observe.diagnosing.node_summary import node_problems
 from shardkv_ops.observe.diagnosing.verdict import health_json
 from shardkv_ops.observe.symptoms.replica_problems import Problem, ProblemKind
+from shardkv_ops.planning.retention import retention_reason
 from shardkv_ops.process.cluster_wide.problem_metrics import MIN_INTERVAL_SECONDS, ProblemExporter
 from tests.doubles import replica_double
 from tests.ops.observe.statuses import cluster

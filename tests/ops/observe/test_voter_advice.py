@@ -4,11 +4,11 @@ import pytest
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.constants import CONTROLLERS
-from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import Members, ReplicaStatus
 from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.diagnosing.node_advice import MAY_REPAIR, missing_voters, planner_text, voter_problems
+from shardkv_ops.planning.lines import PlannerLine, add_lines
 
 
 def led_by_a(voters, outgoing=""):

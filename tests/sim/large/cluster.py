@@ -5,9 +5,9 @@ import gc
 from random import Random
 
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.nodes.options import REPLICAS, NodeOptions
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv_ops.node.founding import found_cluster
+from shardkv_ops.planning.options import REPLICAS, NodeOptions
 from tests.sim.environment.network import SimDialer
 from tests.sim.large.data import Data
 from tests.sim.large.groups import CALL_SECONDS, ModelGroup

@@ -11,9 +11,9 @@ from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER
 from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.shardctrler.nodes.client import node_admin
-from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv_ops.planning.client import node_admin
+from shardkv_ops.planning.options import REPLICAS
 from tests.sim.large.cluster import POLL_SECONDS, LargeCluster
 from tests.sim.large.data import SATURATED_WORK, WRITE_RATE, HotRange, key_at
 from tests.sim.large.groups import CALL_SECONDS

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from shardkv.shardctrler.nodes.options import OPTIONS, REPLACE_AFTER_SECONDS, NodeOptions
+from shardkv_ops.planning.options import OPTIONS, REPLACE_AFTER_SECONDS, NodeOptions
 
 MINUTE = 60.0
 HOUR = 60 * MINUTE

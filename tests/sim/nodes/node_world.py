@@ -16,8 +16,6 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.wal import BATCH_HEADER, SEGMENT_HEADER
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes, node_admin
-from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.kv.features import LEVEL
@@ -27,6 +25,8 @@ from shardkv_ops.node.abandonment import NOTICE_CALLS, QUESTION, Channel
 from shardkv_ops.node.agent import NodeAgent
 from shardkv_ops.node.founding import CannotFound, found_cluster, recover_cluster
 from shardkv_ops.node.readiness import NodeReadiness
+from shardkv_ops.planning.client import list_nodes, node_admin
+from shardkv_ops.planning.options import NodeOptions
 from shardkv_ops.process.directory import recovered_members
 from shardkv_ops.process.directory.identity import CannotStart
 from tests.helpers.runners import run_with

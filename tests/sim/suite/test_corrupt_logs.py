@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.errors import CorruptLog
-from shardkv.shardctrler.nodes import corrupt_logs
-from shardkv.shardctrler.nodes.client import node_history
-from shardkv.shardctrler.nodes.corrupt_logs import find_corrupt_logs
-from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
+from shardkv_ops.planning import corrupt_logs
+from shardkv_ops.planning.client import node_history
+from shardkv_ops.planning.corrupt_logs import find_corrupt_logs
+from shardkv_ops.planning.options import REPLACE_AFTER_SECONDS
 from tests.helpers.cases import cases
 from tests.sim.faults.log_damage import LOSSES
 from tests.sim.nodes import node_world

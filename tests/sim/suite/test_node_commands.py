@@ -8,11 +8,11 @@ import pytest
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.shardctrler.nodes import planner
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.status import START_SECONDS
 from shardkv_ops.cli.operate import nodes as node_commands
 from shardkv_ops.node import agent
+from shardkv_ops.planning import planner
 from tests.cluster.sharded_data import all_there, fill
 from tests.helpers.cases import cases
 from tests.sim.faults.lost_data import give_up

@@ -8,9 +8,9 @@ import pytest
 
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv_ops.node import readiness
+from shardkv_ops.planning.planner import RECOVERING
 from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.nodes.node_world import NodeWorld, with_nodes

@@ -13,9 +13,6 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.features import LEVEL
-from shardkv.shardctrler.nodes import bookkeeping, placement, planner
-from shardkv.shardctrler.nodes.client import list_nodes, node_history
-from shardkv.shardctrler.nodes.reports import fetch_report
 from shardkv.shardctrler.nodes.state import changed
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.wire.calls import Unreachable, ok_reply, parse_reply
@@ -23,6 +20,9 @@ from shardkv.wire.security.secrets import Verifier
 from shardkv_addons.backup.source import MAX_INDEX
 from shardkv_ops.node import agent, founding
 from shardkv_ops.node.founding import CannotFound, found_cluster, recover_cluster
+from shardkv_ops.planning import bookkeeping, placement, planner
+from shardkv_ops.planning.client import list_nodes, node_history
+from shardkv_ops.planning.reports import fetch_report
 from shardkv_ops.process.directory.identity import CannotStart
 from tests.cluster.sharded_data import all_there, fill
 from tests.doubles import dialer_double
@@ -626,7 +626,7 @@ def resume_without_an_operator():
         change.settings.is_paused = False
         return change, lines
 
-    return [mock.patch("shardkv.shardctrler.nodes.service.recover_nodes", broken)]
+    return [mock.patch("shardkv_ops.planning.service.recover_nodes", broken)]
 
 
 def replace_at_once():

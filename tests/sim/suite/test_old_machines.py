@@ -6,11 +6,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.shardctrler.nodes.options import REINSTATED
 from shardkv.shardctrler.nodes.state import directory_name
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.secrets import Verifier
 from shardkv_ops.node.abandonment import NoticeReceiver
+from shardkv_ops.planning.options import REINSTATED
 from shardkv_ops.process.directory import recovered_members
 from shardkv_ops.process.file_names import RECOVERED_MEMBERS
 from tests.helpers.cases import cases

@@ -9,12 +9,12 @@ import pytest
 from shardkv.client.errors import OutOfSpace
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.monitor import Callee, Monitor
-from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
+from shardkv_ops.planning.monitor import Callee, Monitor
+from shardkv_ops.planning.options import REPLACE_AFTER_SECONDS
 from tests.cluster.sharded_data import all_there, fill
 from tests.helpers.cases import cases
 from tests.helpers.runners import run_with

@@ -6,13 +6,13 @@ from unittest import mock
 
 import pytest
 
-from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING, Plan
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import START_SECONDS, HostedReplica, NodeReport
 from shardkv.wire.util.address import host_of
 from shardkv_ops.admin.errors import UNREACHABLE
 from shardkv_ops.observe.collecting.overview import Overview
 from shardkv_ops.observe.diagnosing.diagnosis import problems
+from shardkv_ops.planning.planner import PAUSED, RECOVERING, Plan
 from tests.ops.cli.operate.status_output import problem_lines, status
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
@@ -131,6 +131,6 @@ async def test_a_paused_planner_is_named_with_its_remedy(world):
 
 @with_nodes()
 async def test_the_planners_last_round_does_not_repeat_a_command_that_has_run(world):
-    with mock.patch("shardkv.shardctrler.nodes.planner.plan", return_value=Plan(waits=[RECOVERING, PAUSED])):
+    with mock.patch("shardkv_ops.planning.planner.plan", return_value=Plan(waits=[RECOVERING, PAUSED])):
         await asyncio.sleep(6)
         assert "planner" not in (await status(world)).output

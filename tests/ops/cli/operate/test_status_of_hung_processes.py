@@ -11,7 +11,7 @@ from shardkv.wire.status import HostedReplica, NodeReport
 from shardkv_ops.observe.diagnosing.diagnosis import problems
 from shardkv_ops.observe.symptoms.replica_problems import MAX_LAG_ENTRIES
 from tests.ops.observe.statuses import overview_of
-from tests.shardctrler.node_scenes import one_group
+from tests.ops.planning.node_scenes import one_group
 from tests.sim.nodes.node_world import with_nodes
 
 VOTERS = {"1": "a:4", "2": "b:4", "3": "c:4"}
