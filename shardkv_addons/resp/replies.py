@@ -7,7 +7,7 @@ so it never sends these.
 
 from dataclasses import dataclass
 
-from shardkv.client.errors import (
+from shardkv import (
     Busy,
     ClusterReplaced,
     CounterOverflow,
