@@ -55,7 +55,7 @@ def concerns(ownership: Ownership, change: Change) -> bool:
 
 
 def reassign(ownership: Ownership, change: Change) -> tuple[list[Effect], list[ShardDescriptor]]:
-    """Apply a reassignment. Returns its effects, and the shards that it gives us, which still need floors."""
+    """Apply a reassignment. Returns its effects, and the gained shards, which still need base versions."""
     shards = change.reassigned_shards
     own = [shard for shard in shards if shard.holder == ownership.gid]
     affected, busy = _affected(ownership, shards), busy_shards(ownership)

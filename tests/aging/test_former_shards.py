@@ -59,10 +59,10 @@ def test_a_foreign_change_is_stored_and_ends_the_redirect(other_moves):
     assert ownership.redirect_for(2) is None and not ownership.redirects()
 
 
-def test_a_recovery_clears_the_floors_of_a_former_shard_as_in_every_release(group):
-    assert group.machine.ownership.find(2).floors
+def test_a_recovery_clears_the_base_versions_of_a_former_shard_as_in_every_release(group):
+    assert group.machine.ownership.find(2).base_versions
     group.log(commands.skip_tokens())
-    assert not group.machine.ownership.find(2).floors
+    assert not group.machine.ownership.find(2).base_versions
 
 
 def test_the_highest_id_counts_even_if_lower_ones_are_merged_later():

@@ -91,8 +91,8 @@ async def test_a_transaction_validates_deadlines_but_not_versions(world: World) 
 
 
 @in_world(groups=(), replicas=1, controllers=1, shards=4)
-async def test_a_snapshot_has_the_floors_of_its_instant(world: World) -> None:
-    """Values from below level 6 have no header, so their versions are the floors of their shards."""
+async def test_a_snapshot_has_the_base_versions_of_its_instant(world: World) -> None:
+    """Values from below level 6 have no header, so their versions are the base versions of their shards."""
     clerk, keys = world.clerk(), [bytes([first]) for first in range(1, 255, 16)]
     with supporting(5):
         await world.join(1, 2)

@@ -27,22 +27,22 @@ def a_migration_leaves_the_counter_behind(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_recovery_keeps_the_old_versions(patch: pytest.MonkeyPatch) -> None:
-    _without_floors(patch, "_skip_fencing_tokens")
+    _without_base_versions(patch, "_skip_fencing_tokens")
 
 
 def a_restore_keeps_the_old_versions(patch: pytest.MonkeyPatch) -> None:
-    _without_floors(patch, "_restore")
+    _without_base_versions(patch, "_restore")
 
 
-def _without_floors(patch: pytest.MonkeyPatch, step: str) -> None:
+def _without_base_versions(patch: pytest.MonkeyPatch, step: str) -> None:
     original = getattr(ShardMachine, step)
 
-    def without_floors(self, *arguments):
+    def without_base_versions(self, *arguments):
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(ShardMachine, "_raise_floors", lambda self, descriptors: None)
+            inner.setattr(ShardMachine, "_raise_base_versions", lambda self, descriptors: None)
             return original(self, *arguments)
 
-    patch.setattr(ShardMachine, step, without_floors)
+    patch.setattr(ShardMachine, step, without_base_versions)
 
 
 # ---- At most one conditional write succeeds

@@ -58,18 +58,22 @@ def test_a_key_from_the_journal_loses_the_ttl_of_its_earlier_copy(target) -> Non
     assert not target.has_ttl(b"a")
 
 
-@pytest.mark.parametrize("first_has_floors", [False, True])
-def test_keys_keep_their_versions_only_if_all_chunks_have_floors(target, first_has_floors) -> None:
-    floors = [pb.Floor(version=7)]
-    target.install(PAIRS, floors=floors if first_has_floors else [])
-    target.install(start=IN_JOURNAL, floors=floors, final=True)
-    assert target.machine.version_of(b"a") == (7 if first_has_floors else target.machine.locks.last_token)
+@pytest.mark.parametrize("first_has_base_versions", [False, True])
+def test_keys_keep_their_versions_only_if_all_chunks_have_base_versions(
+    target, first_has_base_versions
+) -> None:
+    base_versions = [pb.Floor(version=7)]
+    target.install(PAIRS, floors=base_versions if first_has_base_versions else [])
+    target.install(start=IN_JOURNAL, floors=base_versions, final=True)
+    assert target.machine.version_of(b"a") == (
+        7 if first_has_base_versions else target.machine.locks.last_token
+    )
 
 
-def test_a_target_without_versions_ignores_floors() -> None:
+def test_a_target_without_versions_ignores_base_versions() -> None:
     target = DrivenMachine((GAIN_LEFT,), Feature.VERSIONS.level - 1)
     target.install(PAIRS, floors=[pb.Floor(version=7)], final=True)
-    assert target.descriptor().floors == ()
+    assert target.descriptor().base_versions == ()
 
 
 @pytest.mark.parametrize(("level", "grace_ms"), [(Feature.TTLS.level - 1, 0), (Feature.TTLS.level, GRACE_MS)])

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.shardctrler.shard_map import Change, Group, Merge, Move, Split
-from shardkv.state.floors import uniform_floors
+from shardkv.state.base_versions import uniform_base_versions
 from shardkv.state.ownership import (
     DATA,
     START,
@@ -67,7 +67,9 @@ def after(*steps: Move | Split | Merge) -> Ownership:
 
 def serving(epoch: int) -> ShardDescriptor:
     """Shard 1, with nothing left of any migration."""
-    return ShardDescriptor(1, State.SERVING, epoch, b"c", b"m", served_epoch=epoch, floors=uniform_floors(1))
+    return ShardDescriptor(
+        1, State.SERVING, epoch, b"c", b"m", served_epoch=epoch, base_versions=uniform_base_versions(1)
+    )
 
 
 def served_ranges(ownership: Ownership) -> dict[int, tuple[bytes, bytes]]:
@@ -275,7 +277,7 @@ def test_a_source_that_releases_a_shard_still_confirms_the_epoch_that_it_served(
     source = after(CREATE, LOSE)
     source.freeze(1, 2, attempt=4)
     assert source.release(1, 2) == [DROP]
-    assert replace(source.descriptors[1], floors=()) == ShardDescriptor(1, epoch=2, served_epoch=1)
+    assert replace(source.descriptors[1], base_versions=()) == ShardDescriptor(1, epoch=2, served_epoch=1)
     assert source.serves_epoch(1, 1)
     assert not source.serves_epoch(1, 2)
     assert not source.serves_epoch(9, 1)
@@ -333,14 +335,14 @@ def test_a_merge_waits_for_its_right_half_and_takes_its_later_epoch_and_grace_pe
     ownership.serve_empty(2, 2)
     merged, absorbed = ownership.descriptors[1], ownership.descriptors[2]
     assert (merged.end, merged.epoch, merged.grace_until_ms) == (b"x", 2, 5000)
-    assert (absorbed.start, absorbed.end, absorbed.floors) == (b"", b"", ())
+    assert (absorbed.start, absorbed.end, absorbed.base_versions) == (b"", b"", ())
 
 
-def test_a_merge_keeps_the_floors_of_both_halves() -> None:
+def test_a_merge_keeps_the_base_versions_of_both_halves() -> None:
     ownership = after(CREATE, CREATE_NEIGHBOUR)
-    ownership.descriptors[2].floors = uniform_floors(25)
+    ownership.descriptors[2].base_versions = uniform_base_versions(25)
     learn_change(ownership, merge=MERGE)
-    assert ownership.descriptors[1].floors == ((b"", 1), (b"m", 25))
+    assert ownership.descriptors[1].base_versions == ((b"", 1), (b"m", 25))
 
 
 def test_a_merge_waits_for_an_earlier_split_of_its_right_half_and_for_that_session_copy() -> None:

@@ -49,7 +49,7 @@ DESCRIPTOR = ShardDescriptor(
     session_cursor=b"session cursor",
     foreign_change=23,
     grace_until_ms=24,
-    floors=((b"floor", 25),),
+    base_versions=((b"floor", 25),),
     halted_for=26,
     skipped_keys=KeyRanges.of([(b"a", b"b")]),
 )

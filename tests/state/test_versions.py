@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from shardkv.state import commands, layout
-from shardkv.state.floors import join_floors, split_floors
+from shardkv.state.base_versions import join_base_versions, split_base_versions
 from shardkv.state.locks import MIN_SKIP_WITH_VERSIONS
 from shardkv.state.machine import ShardMachine
 from shardkv.state.values import HEADER, MARKER
@@ -60,7 +60,7 @@ def test_watchers_see_a_put_of_an_equal_value_with_a_ttl_only_from_level_6_on(tr
 
 
 @both_protocols
-def test_a_transaction_compares_each_key_with_the_floor_of_its_own_shard(transact) -> None:
+def test_a_transaction_compares_each_key_with_the_base_version_of_its_own_shard(transact) -> None:
     groups = Groups(5, 6)
     groups.write(PUT, b"a", b"1"), groups.write(PUT, b"z", b"1")
     groups.split(b"m")
@@ -99,7 +99,7 @@ def test_a_value_that_imitates_a_header_affects_no_other_key(imitation: bytes) -
     assert groups.machine(2).locks.last_token < 1 << 53
 
 
-def test_a_shard_from_a_lower_level_gets_its_floor_before_a_queued_merge() -> None:
+def test_a_shard_from_a_lower_level_gets_its_base_version_before_a_queued_merge() -> None:
     groups = Groups(5, 6)
     groups.write(PUT, b"a", b"1"), groups.write(PUT, b"z", b"1")
     groups.split(b"m")
@@ -271,14 +271,14 @@ def test_versions_only_rise_through_moves_splits_merges_mixed_levels_and_disaste
         assert in_one_batch.engine.dump() == replica.machine.engine.dump(), "batching must not change the state"
 
 
-def test_a_merge_restores_the_floors_that_a_split_has_divided() -> None:
-    floors = (b"", 5), (b"g", 9), (b"p", 7)
+def test_a_merge_restores_the_base_versions_that_a_split_has_divided() -> None:
+    base_versions = (b"", 5), (b"g", 9), (b"p", 7)
     for at in b"c", b"g", b"k", b"p", b"z":
-        assert join_floors(*split_floors(floors, at), at) == floors
+        assert join_base_versions(*split_base_versions(base_versions, at), at) == base_versions
 
 
-def test_a_split_at_the_start_of_a_floor_gives_that_floor_to_the_upper_part_alone() -> None:
-    assert split_floors(((b"", 5), (b"g", 9)), b"g") == (((b"", 5),), ((b"", 9),))
+def test_a_split_at_the_start_of_a_base_version_gives_that_base_version_to_the_upper_part_alone() -> None:
+    assert split_base_versions(((b"", 5), (b"g", 9)), b"g") == (((b"", 5),), ((b"", 9),))
 
 
 @pytest.mark.parametrize("level", [5, 6])

@@ -7,7 +7,7 @@ It is a hybrid logical clock, as in CockroachDB. A leader dates an entry with th
   one that it depends on. The entries up to any time therefore form a consistent cut;
 - the physical time. Unlike in CockroachDB, that is not the leader's own clock, but the result of a vote.
 
-Only restores, the change log and the floors of versions use this time. Sessions and TTLs have clocks of their
+Only restores, the change log and the base versions use this time. Sessions and TTLs have clocks of their
 own (`raft/protocol/clock.py`, `expiry/ttl_clock.py`).
 
     voted_clock.py   the physical time, which one wrong clock cannot move

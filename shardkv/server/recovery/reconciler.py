@@ -148,7 +148,8 @@ class Reconciler:
                 return  # The map may have been rebuilt during the call, with migrations that `config` lacks.
             self._found.horizon = config.num
         if not self.machine.recovered_through:
-            # `shardkv recover` has only its own machine's clock, so it has left the new floors to this leader.
+            # `shardkv recover` has only its own machine's clock, so it has left the new base versions to this
+            # leader.
             await self.time.require_vote()
             await self.replica.propose(commands.skip_tokens(commands.Skip.FINAL))
         if self.gate.may_be_outdated:

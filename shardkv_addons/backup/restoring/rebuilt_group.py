@@ -146,7 +146,7 @@ class RebuiltGroup:
 
     def write(self, changes: dict[bytes, bytes | None]) -> None:
         """Apply writes that are not in the log, by engine keys."""
-        # The version in a header does not matter, because the restore gives each shard a higher floor.
+        # The version in a header does not matter, because the restore gives each shard a higher base version.
         header = HEADER.pack(MARKER, 0) if self.machine.has_versions else b""
         stored = {
             item: header + value if value is not None and item.startswith(b"d") else value

@@ -78,7 +78,7 @@ async def test_no_transaction_is_divided_although_the_groups_differ_by_more_than
 @pytest.mark.parametrize("error_ms", [24 * HOUR_MS, -24 * HOUR_MS])
 @pytest.mark.parametrize("is_at_server", [False, True])
 @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
-async def test_the_floor_of_restored_versions_follows_no_single_clock(old, *, error_ms, is_at_server):
+async def test_the_base_version_of_restored_keys_follows_no_single_clock(old, *, error_ms, is_at_server):
     store = InMemory()
     await old.clerk().put("key", "value")
     await Backup(old.controller, old._dialer, store, Random(1)).create()

@@ -36,7 +36,7 @@ class Source:
         return (item for item in map(layout.expiry_key, EXPIRY_ENTRIES) if start <= item < end)
 
 
-def test_an_entry_has_no_version_in_a_shard_without_floors():
+def test_an_entry_has_no_version_in_a_shard_without_base_versions():
     entry = pages.wire_entry(Source(has_versions=False), ShardDescriptor(1), b"a", b"1", None)
     assert entry.version is None
 
@@ -49,13 +49,15 @@ def test_a_long_page_without_ttls_reads_no_expiry_entries():
 
 
 @pytest.mark.parametrize("keys_for_seek", [1, pages.MIN_KEYS_FOR_SEEK])
-def test_a_page_has_the_entries_of_its_keys_whatever_their_floors_and_headers(keys_for_seek, monkeypatch):
+def test_a_page_has_the_entries_of_its_keys_whatever_their_base_versions_and_headers(
+    keys_for_seek, monkeypatch
+):
     monkeypatch.setattr(pages, "MIN_KEYS_FOR_SEEK", keys_for_seek)
     chance = Random(1)
     for _ in range(1500):
         source = Source(has_versions=chance.random() < 0.9, has_tombstones=chance.random() < 0.2)
         starts = [b"", *sorted(chance.sample(KEYS, 2))][: chance.randrange(4)]
-        descriptor = ShardDescriptor(1, floors=tuple((start, chance.randrange(5)) for start in starts))
+        descriptor = ShardDescriptor(1, base_versions=tuple((start, chance.randrange(5)) for start in starts))
         keys = sorted(chance.sample(KEYS, chance.randrange(5)), reverse=chance.random() < 0.5)
         pairs = [(key, chance.choice(HEADERS) + chance.randbytes(chance.randrange(3))) for key in keys]
         entries = [
