@@ -299,7 +299,9 @@ points = st.lists(st.tuples(st.binary(max_size=3), st.floats(1e-3, 1e6)), max_si
 
 
 @given(points, points)
-def test_no_work_is_lost(one: list[tuple[bytes, float]], other: list[tuple[bytes, float]]) -> None:
+def test_averaging_two_heat_columns_preserves_their_work(
+    one: list[tuple[bytes, float]], other: list[tuple[bytes, float]]
+) -> None:
     mean = average_points([one, other])
     assert mean == sorted(dict(mean).items())
     assert math.isclose(2 * sum(work for _, work in mean), sum(work for _, work in one + other))

@@ -55,13 +55,13 @@ def replica(role: str, **facts: object) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("header", ["Basic \xe9", "Basic !", "Basic /w==", "Bearer x", ""])
-def test_a_malformed_login_is_none(header: str) -> None:
+def test_a_malformed_authorization_header_counts_as_no_login(header: str) -> None:
     """It must not cause a status 500."""
     assert server._parse_login(header) is None
 
 
 @pytest.mark.parametrize(("second", "name"), [("basic YTpi", "a"), ("Basic Yzpk", None), ("Bearer x", None)])
-def test_repeated_logins_must_agree(second, name):
+def test_two_authorization_headers_give_a_login_only_if_they_agree(second, name):
     headers = [("Authorization", "Basic YTpi"), ("Authorization", second)]
     login = server._login_of(make_mocked_request("GET", "/", headers))
     assert (login and login.name) == name

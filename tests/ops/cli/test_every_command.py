@@ -358,14 +358,14 @@ def test_cells_are_shown_as_they_are(capsys: pytest.CaptureFixture[str]) -> None
 
 
 @given(st.binary())
-def test_bytes_survive_json(data: bytes) -> None:
+def test_any_bytes_can_be_decoded_from_the_json_output(data: bytes) -> None:
     found = json.loads(json.dumps(json_bytes(data)))
     assert (base64.b64decode(found["base64"]) if isinstance(found, dict) else found.encode()) == data
 
 
 @pytest.mark.costly
 @given(st.text())
-def test_no_text_moves_the_cursor(text: str) -> None:
+def test_escaped_text_has_no_control_characters(text: str) -> None:
     assert all(char.isprintable() or unicodedata.category(char) == "Zs" for char in output.escaped(text))
 
 

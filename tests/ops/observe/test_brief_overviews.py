@@ -106,7 +106,7 @@ def test_a_controller_fetches_no_more_for_ten_times_the_shards():
     assert large.sent_bytes.total() < 1.05 * small.sent_bytes.total()
 
 
-def test_rates_come_from_the_sums():
+def test_a_brief_overview_still_gives_the_rates_of_reads_and_writes():
     cluster, tracker = LargeCluster(3, 30), LoadTracker()
     tracker.update(cluster.overview(), 0.0)
     cluster.rows[1][1].reads += 10

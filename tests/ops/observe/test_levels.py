@@ -33,7 +33,7 @@ def upgraded_cluster(**backups):
         (ReplicaStatus(knows_level=LEVEL, uptime_seconds=3600), [], 0),
     ],
 )
-def test_a_node_without_replicas_counts(node, blockers, seconds):
+def test_a_node_without_replicas_can_delay_the_rise_of_the_levels(node, blockers, seconds):
     overview = upgraded_cluster()
     overview.supervisors["n:1"] = node
     rise = assess_rise(overview)

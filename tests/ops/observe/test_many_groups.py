@@ -76,7 +76,7 @@ def test_a_pipe_gets_every_move_and_the_address_of_every_affected_replica(capsys
     assert "group 7: 127.0.1.3:7417" in shown
 
 
-def test_no_recovery_is_folded_away():
+def test_folding_similar_problems_hides_no_advice_to_recover():
     cluster = LargeCluster(20, 20, machines=5)
     cluster.dead.update(cluster.hosts[3:])
     recoveries = recovery_problems(cluster.overview())

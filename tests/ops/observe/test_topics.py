@@ -40,7 +40,7 @@ def reworded(message, text):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_rewording_changes_no_grouping(fault):
+def test_similar_problems_are_grouped_whatever_their_wording(fault):
     overview = overview_with(fault, groups=15)
     found, lines = messages(overview)
     expected = count_folded(overview, found, lines)
@@ -104,7 +104,7 @@ def test_different_causes_of_one_kind_stay_apart():
     assert (sum("(LOW)" in each for each in shown), sum("(FULL)" in each for each in shown)) == (3, 3)
 
 
-def test_a_prefix_keeps_the_subject():
+def test_a_prefixed_problem_keeps_its_kind_group_and_address():
     problem = Problem(ProblemKind.SPACE, "is full", "a:1")
     problem.gid = 7
     named = problem.with_prefix("it ")
