@@ -26,6 +26,9 @@ def ignore_callers_variables() -> None:
     # Without these variables, the profiles in ~/.aws would apply.
     os.environ["AWS_CONFIG_FILE"] = os.devnull
     os.environ["AWS_SHARED_CREDENTIALS_FILE"] = os.devnull
+    os.environ["BOTO_CONFIG"] = os.devnull
+    # Without credentials, botocore would ask the metadata service of EC2 for the machine's role.
+    os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 
 def proxies_for_downloads() -> dict[str, str]:

@@ -147,15 +147,17 @@ CALLERS_VARIABLES = (
     "grpc_proxy",
 )
 IS_ISOLATED = f"""
-import os, pathlib
+import os
 from bench.command import Command
 from bench.isolation import proxies_for_downloads
-from shardkv_addons.backup.stores.aws_config import find_region
+from shardkv_addons.backup.stores.aws_session import aws_session
 
 def test_isolated():
     assert os.environ.keys().isdisjoint({CALLERS_VARIABLES})
     assert not os.path.exists("data")
-    assert not find_region("", os.environ, pathlib.Path.home())
+    assert os.environ["AWS_EC2_METADATA_DISABLED"] == "true"
+    with aws_session("") as session:
+        assert not session.get_config_variable("region")
     assert proxies_for_downloads()["HTTPS_PROXY"] == "of the caller"
 
 if __name__ == "__main__":

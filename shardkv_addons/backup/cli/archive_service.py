@@ -8,7 +8,6 @@ from pathlib import Path
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.util.files import TEMPORARY_SUFFIX
 from shardkv_addons.backup.retention.reserve import RESERVE_NAME
-from shardkv_addons.backup.stores import aws_config
 from shardkv_addons.backup.stores.encryption import KEY_ID_FILE, read_key_file
 from shardkv_addons.backup.stores.open import normalize_url
 from shardkv_addons.backup.stores.store import TOP_DIRECTORIES, is_backup_object
@@ -20,6 +19,8 @@ from shardkv_ops.process.directory.identity import CannotStart
 
 # The service cannot read the operator's profiles, so it gets their contents instead of these variables.
 RESOLVED_VARIABLES = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_CONFIG_", "AWS_SHARED_", "AWS_ENDPOINT")
+# The service finds the machine's role by itself. These are botocore's names for the sources of such a role.
+MACHINE_ROLES = ("container-role", "iam-role")
 PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
 
 
@@ -82,16 +83,24 @@ def _find_other_file(directory: Path) -> Path | None:
 
 def _s3_environment(service: systemd.Service, endpoint: str, region: str) -> dict[str, str]:
     """The variables with which the service reaches the same bucket as this command."""
+    # Imported here, because a directory needs neither obstore nor boto3.
+    from shardkv_addons.backup.stores.aws_session import aws_session, find_credentials, find_endpoint
+
     found = {
         name: value
         for name, value in os.environ.items()
         if name.upper() in PROXY_VARIABLES
         or (name.startswith("AWS_") and not name.startswith(RESOLVED_VARIABLES))
     }
-    for option, value in aws_config.find_credentials(os.environ, Path.home()).items():
-        found[f"AWS_{option.upper()}"] = value
-    found["AWS_ENDPOINT_URL"] = aws_config.find_endpoint(endpoint, os.environ, Path.home())
-    found["AWS_REGION"] = aws_config.find_region(region, os.environ, Path.home())
+    with aws_session(region) as session:
+        found["AWS_ENDPOINT_URL_S3"] = find_endpoint(session, endpoint)
+        found["AWS_REGION"] = session.get_config_variable("region")
+        provider = None if found.get("AWS_WEB_IDENTITY_TOKEN_FILE") else find_credentials(session)
+        if provider is not None and provider.credentials.method not in MACHINE_ROLES:
+            keys = provider()
+            found["AWS_ACCESS_KEY_ID"] = keys["access_key_id"]
+            found["AWS_SECRET_ACCESS_KEY"] = keys["secret_access_key"]
+            found["AWS_SESSION_TOKEN"] = keys["token"]
     authorities = os.environ.get("SSL_CERT_FILE", "")
     if os.path.isfile(authorities):
         found["SSL_CERT_FILE"] = service.add_credential("s3-ca.pem", Path(authorities).read_bytes())

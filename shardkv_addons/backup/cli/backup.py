@@ -77,8 +77,8 @@ def backup() -> None:
     default is us-east-1.
 
     Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, a web identity, the profile (AWS_PROFILE
-    or the default one), or a container or instance role, in that order. For an SSO profile, export them with
-    `aws configure export-credentials --format env`. If the store uses a private CA, set SSL_CERT_FILE.
+    or the default one), or a container or instance role, in that order. A profile may also use SSO, assume a
+    role or run a process. If the store uses a private CA, set SSL_CERT_FILE.
 
     \b
     Examples:

@@ -5,7 +5,7 @@ The other folders read and write objects only through `Store`. Begin with `store
     store.py            the interface, its implementation in a directory, and the chunks
     open.py             opens a store by its URL
     object_store.py     the implementation for S3
-    aws_config.py       finds the credentials, endpoint and region for S3
+    aws_session.py      finds the credentials, endpoint and region for S3
     encryption.py       encrypts the objects of another store
     read_ahead.py       fetches the next objects while the caller uses one
     clusters.py         tells apart the clusters that share a store

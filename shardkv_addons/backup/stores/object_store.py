@@ -14,12 +14,11 @@ Only `open.open_store` imports this file.
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from math import inf
-from pathlib import Path
 from typing import Any, TypeVar
 
 import obstore
@@ -28,7 +27,7 @@ from obstore.store import S3Store
 
 from shardkv.wire.util.address import without_credentials
 from shardkv_addons.backup.manifest import BackupError, Damaged, Missing
-from shardkv_addons.backup.stores.aws_config import find_credentials, find_endpoint, find_region
+from shardkv_addons.backup.stores.aws_session import aws_session, find_credentials, find_endpoint
 from shardkv_addons.backup.stores.store import (
     MAX_OBJECT_BYTES,
     STORE_ADVICE,
@@ -46,6 +45,7 @@ RETRIES = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
 # After obstore gives up, a request is retried for this long, at the interval below.
 OUTAGE_SECONDS = 300.0
 RETRY_SECONDS = 1.0
+S3_ENDPOINT_VARIABLE = "AWS_ENDPOINT_URL_S3"
 PAGE_OBJECTS = 1000  # One reply to a listing has at most this many objects.
 MISSING = (NotFoundError, FileNotFoundError)  # obstore may raise either.
 EXISTS = (AlreadyExistsError, PreconditionError, FileExistsError)
@@ -311,9 +311,9 @@ def cause_of(error: Exception) -> str:
 
 def open_object_store(url: str, endpoint: str, region: str) -> ObjectStore:
     """Open an `s3://` URL for `open.open_store`. Raises BackupError."""
-    options: dict[str, Any] = find_credentials(os.environ, Path.home())
-    endpoint = find_endpoint(endpoint, os.environ, Path.home())
-    region = find_region(region, os.environ, Path.home())
+    with aws_session(region) as session:
+        endpoint, region = find_endpoint(session, endpoint), session.get_config_variable("region")
+        options: dict[str, Any] = {"credential_provider": find_credentials(session)}
     if endpoint:
         if not re.match(r"https?://[^/\s]+\S*$", endpoint):
             raise BackupError(
@@ -325,28 +325,20 @@ def open_object_store(url: str, endpoint: str, region: str) -> ObjectStore:
         options["region"] = region
     client = {"allow_http": endpoint.startswith("http://"), "timeout": REQUEST_TIMEOUT}
     connect = partial(S3Store.from_url, url, **options, client_options=client, retry_config=RETRIES)
+    # obstore would delete even one object with a bulk request, which not every store supports.
+    connect_singly = partial(connect, disable_bulk_delete=True)
+    # obstore would prefer this variable to --endpoint, and has no option that overrides it.
+    hidden = os.environ.pop(S3_ENDPOINT_VARIABLE, None)
     try:
-        with _environment_variable("AWS_ENDPOINT_URL_S3", None):  # obstore would prefer it to --endpoint.
-            bulk = connect()
-            # obstore would delete even one object with a bulk request, which not every store supports. Its
-            # older versions lack this option, but ignore unknown environment variables.
-            with _environment_variable("AWS_DISABLE_BULK_DELETE", "true"):
-                with_checksums = connect(checksum_algorithm="SHA256")
-                without_retries = connect(retry_config={"max_retries": 0})
-                return ObjectStore(url, connect(), with_checksums, bulk, without_retries)
+        return ObjectStore(
+            url,
+            connect_singly(),
+            with_checksums=connect_singly(checksum_algorithm="SHA256"),
+            bulk=connect(),
+            without_retries=connect_singly(retry_config={"max_retries": 0}),
+        )
     except (BaseError, ValueError) as error:
         raise BackupError(f"{url}: {error}") from None
-
-
-@contextmanager
-def _environment_variable(name: str, value: str | None) -> Iterator[None]:
-    """Set a variable within the block, or remove it if `value` is None."""
-    before = os.environ.pop(name, None)
-    if value is not None:
-        os.environ[name] = value
-    try:
-        yield
     finally:
-        os.environ.pop(name, None)
-        if before is not None:
-            os.environ[name] = before
+        if hidden is not None:
+            os.environ[S3_ENDPOINT_VARIABLE] = hidden

@@ -23,10 +23,10 @@ def open_store(url: str, endpoint: str = "", region: str = "", create: bool = Tr
     if without_credentials(url) != url:
         raise BackupError("the address has a login: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY take it")
     try:
-        # Imported here, because the package is large and most commands do not need it.
+        # Imported here, because the packages are large and most commands do not need them.
         from shardkv_addons.backup.stores.object_store import open_object_store
     except ImportError:
-        raise BackupError(f"backups need the package obstore: {install_advice('backup')}") from None
+        raise BackupError(f"backups need the packages obstore and boto3: {install_advice('backup')}") from None
     return open_object_store(url, endpoint, region)
 
 

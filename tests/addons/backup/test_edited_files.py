@@ -13,7 +13,6 @@ from shardkv.client.endpoint import from_environment, from_url
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 from shardkv_addons.backup.release_0_1 import newest_replicas
 from shardkv_addons.backup.stores.encryption import make_key_file, read_key_file
-from shardkv_addons.backup.stores.object_store import find_credentials
 from shardkv_addons.backup.stores.open import open_store
 from shardkv_ops.cli.main import main
 from shardkv_ops.cli.shared.options import find_controllers, read_token
@@ -27,7 +26,6 @@ from tests.wire.certificates import certify, write_revocations
 
 TOKEN, SECRETS = "UB0t6dMCV3Pe3yNToqRzxvhSQKiCQxfuw2N0Izaydq0", ["s" * 43, "t" * 43 + "="]
 CONFIG = re.sub("(?m)^tls.*\n", "", (ROOT / "deploy/systemd/group-1.toml").read_text())
-PROFILE = "[default]\naws_access_key_id = a\naws_secret_access_key = b/c=\n"
 
 
 def tokens(path):
@@ -60,11 +58,6 @@ def written(path):
     return [group.value(key.encode()) for key in ("a", "grüße")]
 
 
-def profile(path):
-    environment = {"AWS_SHARED_CREDENTIALS_FILE": str(path), "AWS_CONFIG_FILE": str(path) + ".none"}
-    return find_credentials(environment, path.parent, path.parent)
-
-
 @pytest.fixture(scope="module")
 def made(tmp_path_factory):
     """The files that shardkv itself creates."""
@@ -85,7 +78,6 @@ TEXTS = {  # The keys are the options that name the files, or else descriptions.
     "script": (lambda made: 'put a "1 2" # two\nput grüße "für €"\n', written),
     "key_file": (lambda made: (made / "backup.key").read_text(), lambda path: read_key_file(path).id),
     "cluster.json": (lambda made: (made / "cluster.json").read_text(), cluster_here),
-    "a profile of AWS": (lambda made: PROFILE, profile),
 }
 NO_PEM = ("by Notepad", "by PowerShell", "by an old Mac")
 PEM = ("tls_cert", "tls_key", "tls_ca", "tls_crl")
@@ -153,9 +145,3 @@ def test_windows_line_endings_in_the_environment_are_stripped(monkeypatch, tmp_p
     assert found == from_environment(os.environ)
     assert (found.login.name, found.login.token, found.timeout) == ("app", TOKEN, 5)
     assert open_store(f"{tmp_path}/backups\r").url == f"file://{tmp_path}/backups"
-
-
-def test_profile_values_may_have_quotes_and_comments(tmp_path):
-    (tmp_path / "plain").write_text(PROFILE)
-    (tmp_path / "typed").write_text(PROFILE.replace(" a\n", ' "a"  # of the archive\n'))
-    assert profile(tmp_path / "typed") == profile(tmp_path / "plain")

@@ -12,7 +12,6 @@ import pytest
 
 from shardkv.wire.security.auth import NodeName
 from shardkv_addons.backup.manifest import BackupError, Missing
-from shardkv_addons.backup.stores.object_store import find_credentials
 from shardkv_addons.backup.stores.open import open_store
 from shardkv_addons.backup.stores.store import Store
 from shardkv_ops.process.certificates import Authority
@@ -123,42 +122,3 @@ def test_a_certificate_of_an_unknown_authority_is_named(
             asyncio.run(store_at(port, "https").put(NAMES[0], b""))
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.certificate))
         asyncio.run(store_at(port, "https").put(NAMES[0], b""))
-
-
-# ---- Credentials
-
-KEYS = "aws_access_key_id = {0}\naws_secret_access_key = {0}-secret\n"
-
-
-def test_credentials_come_from_the_environment_or_from_a_profile(tmp_path: Path) -> None:
-    (tmp_path / ".aws").mkdir()
-    files = [tmp_path / ".aws" / name for name in ("credentials", "config")]
-    files[0].write_text(f"[default]\n{KEYS.format('one')}\n[backup]\n{KEYS.format('two')}", "utf-8-sig")
-    files[1].write_text("[profile backup]\nregion = eu-central-1\n[profile work]\nsso_session = work\n")
-
-    def find(**environment: str) -> dict[str, str]:
-        return find_credentials(environment, tmp_path, tmp_path)
-
-    assert find() == {"access_key_id": "one", "secret_access_key": "one-secret"}
-    assert find(AWS_PROFILE="backup") == {
-        "access_key_id": "two",
-        "secret_access_key": "two-secret",
-        "region": "eu-central-1",
-    }
-    assert find(AWS_ACCESS_KEY_ID="three", AWS_PROFILE="backup") == {}, "obstore reads the environment itself"
-    with pytest.raises(BackupError, match="no profile other"):
-        find(AWS_PROFILE="other")
-    with pytest.raises(BackupError, match="export-credentials --profile work"):
-        find(AWS_PROFILE="work")
-
-    files[0].write_text("[default\n")
-    with pytest.raises(BackupError, match="credentials, line 1"):
-        find()
-
-
-def test_missing_credentials_are_reported_at_once(tmp_path: Path) -> None:
-    with pytest.raises(BackupError, match="set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"):
-        find_credentials({}, tmp_path, tmp_path)
-    (tmp_path / "hypervisor").mkdir()
-    (tmp_path / "hypervisor/uuid").write_text("ec2e1916-9099-7caf-fd21-012345abcdef\n")
-    assert find_credentials({}, tmp_path, tmp_path) == {}, "the credentials come from the machine's role"
