@@ -195,7 +195,7 @@ class ReadFence:
         action: Action = Action.OPEN,
         needs_hold: bool = False,
     ) -> bool:
-        """Begin the next attempt, when its turn has come. Returns False if the reader must do without a fence.
+        """Begin the next attempt, once it is admitted. Returns False if the reader must do without a fence.
 
         `needs_hold` skips the attempts that get no hold, for a reader whose reads are costly to repeat.
         """

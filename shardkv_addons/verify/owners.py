@@ -43,9 +43,9 @@ T = TypeVar("T")
 AUDIT_SECONDS = 5.0  # The minimum interval between two audits of an owner.
 RETRY_SECONDS = (0.05, 1.0)  # The bounds of the backoff between the starts of two failed attempts.
 BURST_SECONDS = 0.1  # The load catches up with this much of its rate after a delay.
-ROUND_CALLS = 4  # A typical round makes this many calls. An owner's first turn counts as such a round.
+ROUND_CALLS = 4  # A typical round makes this many calls. An owner's first round counts as such.
 RACING_SHARE = 0.25  # An atomic read runs beside this share of the transfers.
-MAX_DEBT_SECONDS = 1.0  # Calls without a turn count toward the rate, unless they delay the next turn by more.
+MAX_DEBT_SECONDS = 1.0  # Unpaced calls count toward the rate, unless they delay the next round by more.
 CONCURRENT_DELETES = 16
 
 
@@ -54,9 +54,9 @@ def now() -> float:
 
 
 class Pacer:
-    """Limits the rate of calls, and gives the owners their turns in order.
+    """Limits the rate of calls, and begins the owners' rounds in order.
 
-    An owner that waits for a dead group takes no turns, so the others get its share of the rate.
+    An owner that waits for a dead group begins no rounds, so the others get its share of the rate.
     """
 
     def __init__(self, rate: float) -> None:
@@ -65,7 +65,7 @@ class Pacer:
         self._released = asyncio.Event()
 
     async def wait_for_round(self, calls: int) -> None:
-        """`calls` is the number that the owner has made in its last turn."""
+        """`calls` is the number that the owner has made in its last round."""
         async with self._queue:
             self._bucket.take(calls, now())
             with suppress(TimeoutError):
@@ -73,7 +73,7 @@ class Pacer:
                     await self._released.wait()
 
     def charge(self, calls: int) -> None:
-        """Count calls that had no turn."""
+        """Count calls that were not paced."""
         if self._bucket.wait(now()) < MAX_DEBT_SECONDS:
             self._bucket.take(calls, now())
 
@@ -139,7 +139,8 @@ class Owner:
         if starts_at_once:
             await self._attempt(self._round)
         while not self.is_ending:
-            # A probe, and an owner that has timed out, need no turn. So an outage's end is noticed at any rate.
+            # A probe, and an owner that has timed out, are not paced. So an outage's end is noticed at any
+            # rate.
             if self in self._shared.probes:
                 self._shared.pacer.charge(self._calls)
             elif not self._has_timed_out():
@@ -169,7 +170,7 @@ class Owner:
     def _choose_probe(self) -> None:
         """Of the owners that a group rejects, as with a full disk, only one measures the outage: its *probe*.
 
-        Rejections come at once, so the others must keep to the rate. Their wait for a turn is no outage.
+        Rejections come at once, so the others must keep to the rate. Their wait for a round is no outage.
         """
         probes = self._shared.probes
         probes.discard(self)
