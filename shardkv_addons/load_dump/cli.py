@@ -165,9 +165,9 @@ def load(
     {"key": "user/1", "value": "Ada", "ttl": 60}      key,value,ttl
                                                       user/1,Ada,60
 
-    It also reads gzip, the output of `etcdctl get -w json` and `consul kv export`, and the replies of those
-    stores' HTTP APIs. All records of a file must have the same format. If any entry of an array, or the first
-    line of JSON Lines, comes from etcd or Consul, all records are decoded from base64.
+    It also reads gzip, zstd, the output of `etcdctl get -w json` and `consul kv export`, and the replies of
+    those stores' HTTP APIs. All records of a file must have the same format. If any entry of an array, or the
+    first line of JSON Lines, comes from etcd or Consul, all records are decoded from base64.
 
     All input is checked before anything is loaded, so a pipe is first copied to a temporary file. Existing keys
     get the new value, and a key's last record wins. `ttl` is in seconds, and optional.

@@ -42,6 +42,7 @@ FOREIGN_EXTENSIONS = {
     *(".zip", ".tar", ".tgz", ".bz2", ".xz", ".zst", ".lz4", ".7z", ".rar"),
 }
 GZIP_MAGIC = b"\x1f\x8b"
+ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 HEAD_BYTES = 512  # Every format below can be recognized from these first bytes.
 DECOMPRESS_HINT = "decompress it, or pipe it into the command"
 ENCODING_HINT = (
@@ -50,9 +51,9 @@ ENCODING_HINT = (
 )
 # The magic bytes of unsupported formats, each with a description and advice.
 FOREIGN_CONTENT = {
+    # The modules bz2 and lzma end silently at a corrupt stream that follows another, so records would be lost.
     rb"BZh[1-9]1AY": f"compressed with bzip2: {DECOMPRESS_HINT}",
     rb"\xfd7zXZ\0": f"compressed with xz: {DECOMPRESS_HINT}",
-    rb"\x28\xb5\x2f\xfd": f"compressed with zstd: {DECOMPRESS_HINT}",
     rb"(?s).{257}ustar(\0|  \0)": "a tar archive: unpack it",
     rb"PK\x03\x04": "a workbook or an archive, and no text: save it as CSV (UTF-8)",
     rb"\xd0\xcf\x11\xe0": "a workbook: save it as CSV (UTF-8)",
@@ -91,36 +92,34 @@ def read_records(
     """
     columns, report = columns or Columns(), report or Report()
     csv.field_size_limit(MAX_BYTES)
+    lines = enumerate(_read_lines(stream, name, encoding), 1)
+    first = next((each for each in lines if each[1].strip()), None)
+    if first is None:
+        return
+    separators = "\t" if file_format == "tsv" else SEPARATORS
+    is_detected = file_format is None and header_line is None
+    is_json = file_format == "jsonl" or (is_detected and first[1].lstrip().startswith(("{", "[")))
+    if file_format == "map":
+        records = warn_of_spaces(read_map(first, lines), report)
+    elif not has_header:
+        if is_json:
+            raise BadRecord(first[0], "this looks like JSON: leave out --no-header, or give --format csv")
+        records = read_headerless_csv(chain([first], lines), report, separators, dialect)
+    elif is_json:
+        records = read_json(first, lines, columns, report)
+        if columns.are_chosen:  # Otherwise the file may be a dump, whose keys come from a cluster.
+            records = warn_of_spaces(records, report)
+    else:
+        records = _read_csv(chain([first], lines), columns, report, separators, dialect, header_line)
     try:
-        lines = enumerate(_read_lines(stream, name, encoding), 1)
-        first = next((each for each in lines if each[1].strip()), None)
-        if first is None:
-            return
-        separators = "\t" if file_format == "tsv" else SEPARATORS
-        is_detected = file_format is None and header_line is None
-        is_json = file_format == "jsonl" or (is_detected and first[1].lstrip().startswith(("{", "[")))
-        if file_format == "map":
-            records = warn_of_spaces(read_map(first, lines), report)
-        elif not has_header:
-            if is_json:
-                raise BadRecord(first[0], "this looks like JSON: leave out --no-header, or give --format csv")
-            records = read_headerless_csv(chain([first], lines), report, separators, dialect)
-        elif is_json:
-            records = read_json(first, lines, columns, report)
-            if columns.are_chosen:  # Otherwise the file may be a dump, whose keys come from a cluster.
-                records = warn_of_spaces(records, report)
-        else:
-            records = _read_csv(chain([first], lines), columns, report, separators, dialect, header_line)
-        try:
-            yield from records
-        except BadRecord as error:
-            if file_format is None and extension(name) in FOREIGN_EXTENSIONS:
-                raise UnreadableText(
-                    f"{name}: {extension(name)} files are not supported: use CSV or JSON Lines ({error})"
-                ) from None
-            raise
-    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-        raise UnreadableText(f"{name} is a truncated or corrupt gzip file: {error}") from None
+        yield from records
+    except BadRecord as error:
+        suffix = extension(name.lower().removesuffix(".zst"))
+        if file_format is None and suffix in FOREIGN_EXTENSIONS:
+            raise UnreadableText(
+                f"{name}: {suffix} files are not supported: use CSV or JSON Lines ({error})"
+            ) from None
+        raise
 
 
 def _read_csv(
@@ -142,9 +141,26 @@ def _read_csv(
 def _read_lines(stream: BinaryIO, name: str, encoding: str | None) -> Iterator[str]:
     """Decompress and decode a file. `encoding` applies only if it has no byte order mark."""
     head = stream.read(HEAD_BYTES)
+    errors: tuple[type[Exception], ...]
     if head.startswith(GZIP_MAGIC):
-        stream = cast(BinaryIO, gzip.GzipFile(fileobj=_Rewound(head, stream), mode="rb"))
-        head = stream.read(HEAD_BYTES)
+        kind, errors = "gzip", (EOFError, zlib.error, gzip.BadGzipFile)
+        content = cast(BinaryIO, gzip.open(_Rewound(head, stream)))  # noqa: SIM115
+    elif head.startswith(ZSTD_MAGIC):
+        from compression import zstd  # A Python may have been built without it.
+
+        kind, errors = "zstd", (EOFError, zstd.ZstdError)
+        content = cast(BinaryIO, zstd.open(_Rewound(head, stream)))
+    else:
+        yield from _decode_lines(head, stream, name, encoding)
+        return
+    try:
+        yield from _decode_lines(content.read(HEAD_BYTES), content, name, encoding)
+    except errors as error:
+        raise UnreadableText(f"{name} is a truncated or corrupt {kind} file: {error}") from None
+
+
+def _decode_lines(head: bytes, stream: BinaryIO, name: str, encoding: str | None) -> Iterator[str]:
+    """The lines of a stream whose first bytes `head` were already read."""
     for pattern, description in FOREIGN_CONTENT.items():
         if re.match(pattern, head):
             raise UnreadableText(f"{name} is {description}")

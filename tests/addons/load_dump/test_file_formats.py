@@ -7,6 +7,7 @@ import io
 import json
 import lzma
 import re
+from compression import zstd
 from typing import Any
 
 import pytest
@@ -385,6 +386,13 @@ def test_compressed_files_are_read_or_named() -> None:
     for damaged in (packed[:-9], packed[:-8] + bytes(8), packed[:20] + bytes(9) + packed[29:]):
         with pytest.raises(UnreadableText, match="truncated or corrupt gzip file"):
             read(damaged)
+    packed = zstd.compress(table, options={zstd.CompressionParameter.checksum_flag: 1})
+    assert read(packed) == read(zstd.compress(table[:99]) + zstd.compress(table[99:])) == read(table)
+    for damaged in (packed[:-9], packed[:-4] + bytes(4), packed + b"X" + packed[1:]):
+        with pytest.raises(UnreadableText, match="truncated or corrupt zstd file"):
+            read(damaged)
+    with pytest.raises(BadRecord):
+        read(zstd.compress(b"{"), name="a.jsonl.zst")
     for compress, name in ((bz2.compress, "bzip2"), (lzma.compress, "xz")):
         with pytest.raises(UnreadableText, match=f"it is compressed with {name}"):
             read(compress(table))
