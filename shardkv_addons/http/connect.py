@@ -18,7 +18,7 @@ from shardkv.wire.kv.transactions import MAX_KEYS
 from shardkv_addons.http.connection import json_line, response
 from shardkv_addons.http.errors import HttpError, deadline_exceeded, error_document, error_headers, invalid
 from shardkv_addons.http.exchange import Exchange
-from shardkv_addons.http.proto_json import from_json, is_repeated, to_json
+from shardkv_addons.http.proto_json import from_json, to_json
 from shardkv_addons.http.targets import Query
 
 ENVELOPE = struct.Struct(">BI")  # Each message of a stream follows its flags and its length.
@@ -44,7 +44,7 @@ class ConnectMethod:
     def __init__(self, descriptor: Any) -> None:
         self._name: str = descriptor.name
         self._request_type = getattr(kv_pb2, descriptor.input_type.name)
-        self._list_fields = [field.name for field in descriptor.input_type.fields if is_repeated(field)]
+        self._list_fields = [field.name for field in descriptor.input_type.fields if field.is_repeated]
         self.is_stream: bool = descriptor.server_streaming
         # A browser sends none of these content types to another site without that site's consent.
         stem = "application/connect+" if self.is_stream else "application/"

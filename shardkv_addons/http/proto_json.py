@@ -57,16 +57,11 @@ def _check_message(document: Any, descriptor: Any) -> None:
         if field.name in seen:
             raise ValueError(f"`{field.name}` is given under both of its names")
         seen.add(field.name)
-        for element in value if is_repeated(field) and isinstance(value, list) else [value]:
+        for element in value if field.is_repeated and isinstance(value, list) else [value]:
             if field.message_type is not None:
                 _check_message(element, field.message_type)
             elif field.type == field.TYPE_BYTES and not _is_base64(element):
                 raise ValueError(f"`{name}` must be base64: for keys and values as they are, use /v1/kv/KEY")
-
-
-def is_repeated(field: Any) -> bool:
-    """Whether a field is a list. Older versions of protobuf have only `label`, which newer ones deprecate."""
-    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
 @cache

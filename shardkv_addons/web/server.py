@@ -82,7 +82,7 @@ class Page:
                 inbound.set_auth_state(AuthState.KNOWN)
             address = inbound.address if inbound is not None else "?"
             response = await self._reject(request, address)
-            if response is None:  # In aiohttp 3.11, a response object may be falsy.
+            if response is None:
                 response = await handler(request)
             response.headers.update(SECURITY_HEADERS)
             return response

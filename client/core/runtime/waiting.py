@@ -4,9 +4,9 @@ The primitives of `threading` and `concurrent.futures` do not suffice:
 
 - gevent replaces them with versions that can lose a wake-up from another operating-system thread. So a greenlet
   waits in its own hub, and is woken through the hub's thread-safe callback.
-- On Windows before Python 3.14, Ctrl-C does not interrupt a wait for a lock. So the main thread returns to
-  the interpreter periodically, which then runs the signal handlers. Greenlets do the same, because gevent
-  raises LoopExit if no timer is active.
+- A signal that another thread has received does not interrupt the main thread's wait for a lock. So the main
+  thread returns to the interpreter periodically, which then runs the signal handlers. Greenlets do the same,
+  because gevent raises LoopExit if no timer is active.
 
 The waking side takes no lock, so it can block neither the background thread nor a signal handler.
 """
