@@ -17,7 +17,6 @@ errors, timeouts and cancelled calls.
 """
 
 from shardkv.client._async.driver import AsyncDriver
-from shardkv.client._async.keys import *  # noqa: F403  This only keeps old imports, such as `AsyncBatch`, working.
 from shardkv.client._async.keys import AsyncKeys
 from shardkv.client._async.namespaces import AsyncNamespaces
 from shardkv.client._async.queues import AsyncQueues

@@ -19,7 +19,6 @@ GENERATED from `client/_async/clerk.py` by `scripts/unasync.py`: edit that file,
 """
 
 from shardkv.client._sync.driver import Driver
-from shardkv.client._sync.keys import *  # noqa: F403  This only keeps old imports, such as `Batch`, working.
 from shardkv.client._sync.keys import Keys
 from shardkv.client._sync.namespaces import Namespaces
 from shardkv.client._sync.queues import Queues

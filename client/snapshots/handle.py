@@ -83,10 +83,7 @@ class SnapshotHandle:
         return ValueError(f"{subject} is outside the range of the snapshot: take a snapshot of a wider range")
 
     def encode(self) -> str:
-        """Return the token. Its first part has no group and no keys, and a checksum as its log index.
-
-        The tokens of release 0.5 lack that part.
-        """
+        """Return the token. Its first part has no group and no keys, and a checksum as its log index."""
         parts = (SnapshotPart(NO_GROUP, crc32(self._pack(self.parts)), NO_KEYS), *self.parts)
         return base64.urlsafe_b64encode(self._pack(parts)).decode()
 
@@ -106,9 +103,8 @@ class SnapshotHandle:
             if version != TOKEN_VERSION:
                 raise ValueError(f"it has version {version}")
             parts = tuple(_unpack_parts(packed))
-            has_checksum = not parts or parts[0].gid == NO_GROUP
-            handle = cls(id, parts[has_checksum:], is_whole_scope)
-            if has_checksum and base64.urlsafe_b64decode(handle.encode()) != packed:
+            handle = cls(id, parts[1:], is_whole_scope)
+            if base64.urlsafe_b64decode(handle.encode()) != packed:
                 raise ValueError("it is truncated or corrupt")
             return handle
         except (struct.error, ValueError) as error:

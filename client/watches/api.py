@@ -18,11 +18,7 @@ from shardkv.client.core.requests import seconds_to_wait
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, DecodeError, ShardKVError
 from shardkv.client.namespace.translation import Translator
 from shardkv.client.watches.feeds import CHECK_SECONDS, Feed, WatchRequest
-from shardkv.client.watches.manager import *  # noqa: F403  Programs import the events from this module.
-from shardkv.client.watches.manager import Change as Change
-from shardkv.client.watches.manager import Reset as Reset
-from shardkv.client.watches.manager import ResumePoint, WatchBuffer, decode_token
-from shardkv.client.watches.manager import Synced as Synced
+from shardkv.client.watches.manager import Change, Reset, ResumePoint, Synced, WatchBuffer, decode_token
 from shardkv.wire.util import platform
 
 E_co = TypeVar("E_co", covariant=True, default=Change | Reset)

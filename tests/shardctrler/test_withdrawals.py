@@ -334,16 +334,6 @@ async def test_a_decommission_warns_if_no_directory_records_its_revocation(world
 
 
 @pytest.mark.costly
-@with_nodes(slots=(1, 1, 1, 1))
-async def test_a_certificate_stays_valid_while_a_node_does_not_report_its_own(world):
-    certify(world.nodes[1:], 2, 3, 4)
-    await world.rest()
-    with Cluster(world, has_secret=False) as cluster:
-        assert await decommission(world, world.nodes[3]) == Node.SHARED
-        assert not cluster.accounts.revoked
-
-
-@pytest.mark.costly
 @with_nodes()
 async def test_the_certificate_of_a_pod_stays_valid_although_the_other_nodes_report_different_ones(world):
     pod = world.add_node(host="shardkv-3.shardkv.default.svc")

@@ -82,11 +82,8 @@ class LingeringAccess:
         others = [each for each in server.machine.nodes.nodes.values() if each.state != Node.REMOVED]
         is_shared = False
         if node.certificate:
-            # A node of 0.17 does not report its certificate. Pods share theirs, but load a new one at different
-            # times.
-            is_shared = bool(pod_of(node.address)) or any(
-                o.certificate in (node.certificate, b"") for o in others
-            )
+            # Pods share their certificate, but load a new one at different times.
+            is_shared = bool(pod_of(node.address)) or any(o.certificate == node.certificate for o in others)
             if not is_shared:
                 reply = await self._revoke(node.certificate)
                 is_shared = reply.refusal == RejectionCode.UNSAFE  # A replica uses the certificate.

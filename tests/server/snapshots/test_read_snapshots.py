@@ -1,7 +1,6 @@
 """Read snapshots in a simulated cluster: what they show, what a write barrier blocks, and every limit."""
 
 import asyncio
-from base64 import urlsafe_b64encode
 from contextlib import suppress
 from unittest import mock
 
@@ -516,7 +515,7 @@ async def test_a_new_leader_knows_who_may_close_a_snapshot(world):
     assert open_counts(world) == {0}
 
 
-def test_every_truncated_token_is_rejected_and_tokens_of_0_5_are_accepted():
+def test_every_truncated_token_is_rejected():
     parts = tuple(SnapshotPart(gid, 7, KeyRanges.of([(b"%d" % gid, b"%dzz" % gid)])) for gid in (1, 2, 3))
     for handle in (SnapshotHandle(bytes(16), parts), SnapshotHandle(bytes(16), (), True)):
         token = handle.encode()
@@ -524,8 +523,6 @@ def test_every_truncated_token_is_rejected_and_tokens_of_0_5_are_accepted():
         for size in range(len(token)):
             with pytest.raises(ValueError, match="not the token of a snapshot"):
                 SnapshotHandle.decode(token[:size])
-    old = SnapshotHandle(bytes(16), parts)
-    assert SnapshotHandle.decode(urlsafe_b64encode(old._pack(parts)).decode()) == old
 
 
 @in_world(groups=(1,))
