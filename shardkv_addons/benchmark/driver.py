@@ -330,9 +330,9 @@ def balances_after_transfer(
     return {key: b"%d" % amount for key, amount in amounts.items()}
 
 
-def build_transaction[Steps: (AsyncAtomic, Atomic)](
-    steps: Steps, source: OperationGenerator, key: bytes, other: bytes
-) -> Steps:  # Hot path: runs per transaction.
+def build_transaction(
+    steps: AsyncAtomic | Atomic, source: OperationGenerator, key: bytes, other: bytes
+) -> AsyncAtomic | Atomic:  # Hot path: runs per transaction.
     """Build a transaction with one comparison and one write next to each of two keys, which may be equal."""
     steps.expect(compared_keys(key)[0], source.known_value(key))
     steps.expect(compared_keys(other)[1], source.known_value(other))

@@ -37,7 +37,7 @@ from shardkv_ops.cli.shared.output import defer_json, print_json, print_line
 from shardkv_ops.cli.shared.timeouts import timeout_of_command
 
 if TYPE_CHECKING:
-    from shardkv import AsyncShardClerk, Login, Operator, ShardClerk, Tls
+    from shardkv.client import AsyncShardClerk, Login, Operator, ShardClerk, Tls
     from shardkv_ops.admin.api.internal import Administration
 
 type Command = Callable[..., None]
@@ -109,14 +109,14 @@ class Invocation:
 
     def open_clerk(self) -> ShardClerk:
         """Create a blocking clerk, in the command's thread. It fails early if a certificate is rejected."""
-        from shardkv import ShardClerk
+        from shardkv.client import ShardClerk
         from shardkv_ops.cli.shared.clerk import open_clerk
 
         return open_clerk(self.timeout, ShardClerk)
 
     def open_async_clerk(self) -> AsyncShardClerk:
         """Create a clerk for the coroutines that `run` and `administer` run."""
-        from shardkv import AsyncShardClerk
+        from shardkv.client import AsyncShardClerk
 
         return AsyncShardClerk(self.controllers, timeout=self.timeout, tls=self.tls, login=self.login)
 
