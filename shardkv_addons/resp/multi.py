@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Container, Iterator
 from hashlib import blake2b
 
 from shardkv import CounterOverflow, NotANumber, ShardKVError, ValueTooLarge
-from shardkv.client.internal import Expected
+from shardkv.client.low_level.expectations import Expected
 from shardkv.wire.util.text import format_mib
 from shardkv_addons.resp.clerk import ProxyClerk
 from shardkv_addons.resp.commands.expiration import current_time

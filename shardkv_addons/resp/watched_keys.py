@@ -7,7 +7,7 @@ Versions do not show every change: an absent key has none, and a new deadline le
 such keys, EXEC also expects that the group has recorded no touch since WATCH (`state/touches.py`).
 """
 
-from shardkv.client.internal import KeyState
+from shardkv.client.low_level.expectations import KeyState
 
 
 class WatchedKeys:

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import Change, Synced, TransactionConflict, TransactionTooLarge, ValueTooLarge
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.internal import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
+from shardkv.client.low_level.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.transactions import MAX_READ_BYTES
 from shardkv.wire.kv.frames import Limits

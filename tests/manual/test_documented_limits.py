@@ -7,7 +7,7 @@ import click
 from shardkv.client.core.clerk_core import MAX_OUTSTANDING
 from shardkv.client.core.commit.part_sizes import MAX_UNSPLIT_BYTES
 from shardkv.client.core.requests import MAX_OUTSTANDING_PER_CALL
-from shardkv.client.internal import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
+from shardkv.client.low_level.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS

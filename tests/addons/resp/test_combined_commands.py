@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv import PermissionDenied, UndoConflict
-from shardkv.client.internal import LEVEL_RETRY_SECONDS
+from shardkv.client.low_level.clerk import LEVEL_RETRY_SECONDS
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.kv.features import LEVEL, Feature

@@ -73,8 +73,8 @@ MANY = [f"b{number:03}" for number in range(300)]
 def few_deletes(monkeypatch):
     """More than `MAX_PART_KEYS` deletes are committed without a read, and 0.18 would need pieces for them."""
     monkeypatch.setattr("shardkv_addons.resp.clerk.MAX_KEYS", 256)
-    monkeypatch.setattr("shardkv.client.internal.MAX_DELETES", 310)
-    monkeypatch.setattr("shardkv.client.internal.MAX_OPERATIONS", 512)
+    monkeypatch.setattr("shardkv.client.low_level.clerk.MAX_DELETES", 310)
+    monkeypatch.setattr("shardkv.client.low_level.transaction.MAX_OPERATIONS", 512)
 
 
 async def delete_each(client, keys):

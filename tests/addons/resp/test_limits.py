@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from shardkv.client.internal import MAX_OPERATIONS
+from shardkv.client.low_level.transaction import MAX_OPERATIONS
 from tests.addons.resp.raw_client import RawClient
 
 pytestmark = pytest.mark.processes

@@ -94,6 +94,7 @@ def test_a_program_gets_the_whole_client_at_once(name: str) -> None:
     client = {".".join(("shardkv", *file.parts)).removesuffix(".__init__") for file in files}
     missing = {*client, "shardkv.wire.security.tls"} - set(run.stdout.split())
     for_front_ends = ("internal", "internal_driver", "core.pipelining")  # No clerk imports these.
+    missing -= {name for name in client if name.startswith("shardkv.client.low_level")}
     assert missing <= {f"shardkv.client.{module}" for module in for_front_ends}
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.core.commit import covers
-from shardkv.client.internal import MAX_OPERATIONS
+from shardkv.client.low_level.transaction import MAX_OPERATIONS
 from shardkv.server.contention.fairness import PROBATION_SECONDS, TICKET_GAP
 from shardkv.server.contention.waiter import Needs
 from shardkv.wire.kv import wait_queue as wire
