@@ -3,5 +3,6 @@
 `keys.py` has get, put, scan and their relatives. Each other file has the commands that it is named for, and
 `lock_supervisor.py` ends the program of `shardkv lock` before its lease ends.
 
-It may import `admin/`, `cli/shared/`, `client/`, `observe/`, `shardctrler/` and `wire/`.
+It may import `admin/`, `cli/shared/`, `client/`, `observe/`, `process/inspection.py`, `shardctrler/` and
+`wire/`.
 """
