@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import psutil
 
-from shardkv.wire.util.platform import survives_hangup
+from shardkv.wire.util.platform import DELETED_SUFFIX, is_deleted, survives_hangup
 
 KERNEL_THREAD_PARENT = "kthreadd"  # On Linux, this kernel thread starts all others.
 
@@ -18,7 +18,7 @@ class ProcessInfo(NamedTuple):
 
     pid: int
     arguments: tuple[str, ...]
-    directory: str  # Its working directory.
+    directory: str  # Its working directory. A deleted one has a suffix, because another may have its path now.
     variables: dict[str, str]  # Its environment variables.
 
 
@@ -67,13 +67,16 @@ def find_processes(argument: str, pids: Iterable[int] | None) -> Iterator[Proces
             arguments = process.cmdline()
             # A process that has begun to exit has no working directory.
             if argument in arguments and (directory := process.cwd()):
+                if is_deleted(pid, "cwd"):
+                    directory += DELETED_SUFFIX
                 yield ProcessInfo(pid, tuple(arguments), directory, process.environ())
 
 
 def open_files(pid: int) -> list[Path]:
     """Return the present paths of a process's open files, if this user may inspect it. They follow a rename."""
     with suppress(psutil.Error, OSError):
-        return [Path(file.path) for file in psutil.Process(pid).open_files()]
+        files = psutil.Process(pid).open_files()
+        return [Path(file.path) for file in files if not is_deleted(pid, f"fd/{file.fd}")]
     return []
 
 

@@ -1,6 +1,7 @@
 """Other processes are recognized, also while they exit, and after a step of the clock."""
 
 import os
+import shutil
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -8,7 +9,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from shardkv_ops.process.inspection import ProcessInfo, command_line, find_processes, process_table
+from shardkv_ops.process.inspection import ProcessInfo, command_line, find_processes, open_files, process_table
 
 
 @pytest.mark.processes
@@ -23,6 +24,21 @@ def test_a_process_is_described_until_it_has_ended(tmp_path):
         assert process_table([os.getpid()])[child.pid].parent == os.getpid()
     assert command_line(child.pid) is None and not list(find_processes("marker", [child.pid]))
     assert child.pid not in process_table([os.getpid()])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows that a file was deleted")
+def test_a_deleted_path_is_not_taken_for_the_copy_that_has_replaced_it(tmp_path, monkeypatch):
+    data = tmp_path / "data"
+    data.mkdir()
+    monkeypatch.chdir(data)
+    with (data / "log").open("w"):
+        assert data / "log" in open_files(os.getpid())
+        shutil.rmtree(data)
+        data.mkdir()
+        (data / "log").touch()
+        assert data / "log" not in open_files(os.getpid())
+    (found,) = find_processes(command_line(os.getpid())[0], [os.getpid()])
+    assert found.directory == f"{data} (deleted)"
 
 
 @pytest.mark.parametrize(("pid", "arguments"), [(2, None), (40, None), (1, []), (41, [])])
