@@ -84,16 +84,31 @@ def process_table(roots: Iterable[int]) -> dict[int, ProcessLink]:
     """Return the processes `roots` and their descendants by their ids, except those that have exited."""
     found: dict[int, psutil.Process] = {}
     for pid in roots:
-        if pid not in found:  # Each call of `children` scans all processes of the machine.
+        if pid not in found:  # Each search for descendants scans all processes of the machine.
             with suppress(psutil.Error, OSError):  # It has exited.
                 root = found[pid] = psutil.Process(pid)
-                found |= {child.pid: child for child in root.children(recursive=True)}
+                found |= {child.pid: child for child in _descendants(root)}
     table = {}
     for pid, process in found.items():
         with suppress(psutil.Error, OSError):  # It has exited meanwhile.
             if not _has_ended(process):
                 table[pid] = ProcessLink(process.ppid(), process)
     return table
+
+
+def _descendants(root: psutil.Process) -> list[psutil.Process]:
+    with suppress(psutil.AccessDenied):
+        return root.children(recursive=True)
+    # One unreadable process fails that whole call, as where /proc has the option `hidepid=1`. This is slower.
+    children: dict[int, list[psutil.Process]] = {}
+    for pid in psutil.pids():
+        with suppress(psutil.Error):
+            process = psutil.Process(pid)
+            children.setdefault(process.ppid(), []).append(process)
+    found = children.pop(root.pid, [])
+    for process in found:
+        found += children.pop(process.pid, ())
+    return found
 
 
 def is_detached(pid: int) -> bool:

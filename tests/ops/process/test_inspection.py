@@ -1,5 +1,6 @@
 """Other processes are recognized, also while they exit, and after a step of the clock."""
 
+import errno
 import os
 import shutil
 import subprocess
@@ -63,3 +64,23 @@ def test_a_process_keeps_its_identity_after_a_step_of_the_clock(monkeypatch):
     monkeypatch.setattr("psutil._pslinux.boot_time", lambda: stepped)
     after = process_table([os.getpid()])[os.getpid()].identity
     assert after == before and after.create_time() > created_at
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(sys.platform != "linux", reason="the test imitates an option of Linux's /proc")
+def test_descendants_are_found_although_another_process_is_unreadable(monkeypatch):
+    """With `hidepid=1`, /proc lists the processes of other users, but denies access to their files."""
+    open_binary = psutil._pslinux.open_binary
+
+    def open_unless_foreign(path):
+        if path.startswith(f"/proc/{os.getppid()}/"):
+            raise PermissionError(errno.EPERM, "Operation not permitted")
+        return open_binary(path)
+
+    monkeypatch.setattr("psutil._pslinux.open_binary", open_unless_foreign)
+    command = ["sh", "-c", "sh -c 'echo $$; read line'; exit"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        grandchild = int(child.stdout.readline())
+        table = process_table([os.getpid()])
+    assert table[child.pid].parent == os.getpid() and table[grandchild].parent == child.pid
+    assert os.getppid() not in table
