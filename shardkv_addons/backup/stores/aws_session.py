@@ -24,13 +24,16 @@ CREDENTIALS_ADVICE = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PR
 def aws_session(region: str) -> Iterator[Session]:
     """Yield a session for the option `--region`. botocore's errors in the block become BackupError."""
     try:
-        session = Session()
+        # botocore would take an empty variable for a profile's name, and prefer the second to the first.
+        variables = [name for name in ("AWS_PROFILE", "AWS_DEFAULT_PROFILE") if os.environ.get(name)]
+        session = Session({"profile": (None, variables, None, None)})
         if region := region or os.environ.get("AWS_REGION", ""):  # botocore reads only AWS_DEFAULT_REGION.
             session.set_config_variable("region", region)
         yield session
     except ConfigParseError as error:
         raise BackupError(f"{error}: save it as UTF-8 without a byte order mark, in AWS's format") from None
-    except (BotoCoreError, ClientError, OSError) as error:
+    # botocore raises RuntimeError for expired credentials, and ValueError for a value that it cannot parse.
+    except (BotoCoreError, ClientError, OSError, RuntimeError, ValueError) as error:
         raise BackupError(f"the AWS settings do not work: {error}") from None
 
 

@@ -246,3 +246,23 @@ def test_a_service_gets_the_keys_of_a_profile_but_not_those_of_a_role(tmp_path):
     (tmp_path / ".aws/config").write_text(f"[default]\nregion = eu-west-1\n{KEYS.format('own')}")
     expected = {"AWS_SECRET_ACCESS_KEY": "own-secret", "AWS_REGION": "eu-west-1", "AWS_ENDPOINT_URL_S3": STORE}
     assert expected.items() <= _s3_environment(None, STORE, "").items()
+
+
+@pytest.mark.usefixtures("config")
+@pytest.mark.parametrize(
+    ("profile", "default_profile", "region"), [("", "", "eu-west-1"), ("nested", "typo", "eu-north-1")]
+)
+def test_the_first_variable_that_is_not_empty_names_the_profile(profile, default_profile, region, monkeypatch):
+    monkeypatch.setenv("AWS_PROFILE", profile)
+    monkeypatch.setenv("AWS_DEFAULT_PROFILE", default_profile)
+    assert destination(opened())[1] == region
+
+
+@pytest.mark.parametrize(("expiration", "error"), [("2020-01-01T00:00:00Z", "expired"), ("soon", "soon")])
+def test_exported_credentials_that_are_not_valid_are_reported(expiration, error, monkeypatch):
+    """`aws configure export-credentials --format env` sets these variables."""
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+        monkeypatch.setenv(name, "a")
+    monkeypatch.setenv("AWS_CREDENTIAL_EXPIRATION", expiration)
+    with pytest.raises(BackupError, match=error):
+        opened()
