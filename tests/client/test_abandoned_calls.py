@@ -114,7 +114,7 @@ async def test_all_attempts_share_one_place_in_the_queue_and_an_abandoned_transa
     async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
         await clerk.transact(increment)
         await asyncio.sleep(0.1)
-        assert len({each.contender for each in group.requests}) == 1
+        assert len({each.waiter for each in group.requests}) == 1
         assert group.requests[-1].action is Action.LEAVE
         abandoned = await clerk.transaction().__aenter__()
         await abandoned.get("hot")

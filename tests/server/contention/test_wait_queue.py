@@ -299,7 +299,7 @@ async def test_servers_without_reservations_are_not_asked_again(world):
 
 @in_small_world
 async def test_only_conflicting_waiters_with_lower_tickets_go_first(world):
-    serve = leader(world, 1).grants.serve
+    serve = leader(world, 1).wait_queue.serve
     assert await serve(request(b"first", ticket=10)) == (Outcome.FREE, 10)
     assert await serve(request(b"unrelated", writes=[b"x"], reads=[b"shared"])) == (Outcome.FREE, 11)
     assert await serve(request(b"sharing", writes=[b"y"], reads=[b"shared"])) == (Outcome.FREE, 12)
@@ -309,14 +309,14 @@ async def test_only_conflicting_waiters_with_lower_tickets_go_first(world):
     await serve(request(b"older", Action.LEAVE))
     assert await serve(request(b"first", ticket=10)) == (Outcome.FREE, 10)
     await asyncio.sleep(GRANT_SECONDS + 0.01)
-    assert not len(leader(world, 1).grants)
+    assert not len(leader(world, 1).wait_queue)
 
 
 @in_small_world
 async def test_a_guard_holds_back_only_conflicting_writes_and_only_for_a_grant(world):
     clerk = world.clerk()
     await clerk.put(b"0", b"")
-    serve = leader(world, (await world.config()).lookup(b"0").gid).grants.serve
+    serve = leader(world, (await world.config()).lookup(b"0").gid).wait_queue.serve
     await serve(request(b"dead", Action.GUARD, writes=[b"0"]))
     began, held = world_time(), asyncio.create_task(clerk.put(b"0", b"1"))
     await world.clerk().put(b"1", b"")
@@ -333,7 +333,7 @@ def test_waiters_that_have_left_take_no_room_in_the_queue(monkeypatch):
 
     @in_small_world
     async def scenario(world):
-        serve, keys = leader(world, 1).grants.serve, [b"k" * 1000]
+        serve, keys = leader(world, 1).wait_queue.serve, [b"k" * 1000]
         for _ in range(3):
             assert (await serve(request(b"first", writes=keys)))[0] is Outcome.FREE
             assert (await serve(request(b"second", writes=keys)))[0] is Outcome.DROPPED

@@ -45,7 +45,7 @@ class Walk:
 
     def __init__(self, seed):
         self.rng, self.leader = Random(seed), Leader()
-        self.grants = self.leader.wait_queue
+        self.wait_queue = self.leader.wait_queue
         self.keys, self.polls, self.writes = {}, {}, []
         self.known_tickets = dict.fromkeys(NAMES, 0)  # As a clerk does, it keeps the highest that it has seen.
         self.tickets_in_line = {}
@@ -98,7 +98,7 @@ class Walk:
 
     def first_names(self):
         """The model's answer to who may have the grant."""
-        names = [each.id.decode() for each in self.grants._queue]
+        names = [each.id.decode() for each in self.wait_queue._queue]
         blocked = {later for ahead, later in combinations(names, 2) if self.conflict(ahead, later)}
         return set(names) - blocked
 
@@ -106,7 +106,7 @@ class Walk:
         return self.keys[one].conflicts_with(self.keys[other])
 
     def check(self):
-        line, first_names = list(self.grants._queue), self.first_names()
+        line, first_names = list(self.wait_queue._queue), self.first_names()
         order = [(each.ticket, each.id) for each in line]
         tickets = {each.id: each.ticket for each in line}
         assert order == sorted(order) and len(tickets) == len(line)
@@ -121,8 +121,8 @@ class Walk:
                 assert self.polls[name].done(), "no key is locked, so it has nothing to wait for"
             else:
                 assert blocker in line[:position] and self.conflict(name, blocker.id.decode())
-            assert not waiter.guard.is_closed or waiter.guard in self.grants.guarded
-        assert all(holder in line and holder.blocker is None for holder in self.grants.guarded.values())
+            assert not waiter.guard.is_closed or waiter.guard in self.wait_queue.guarded
+        assert all(holder in line and holder.blocker is None for holder in self.wait_queue.guarded.values())
 
 
 @pytest.mark.parametrize("seed", cases(range(60), fast=8))
@@ -136,7 +136,9 @@ async def test_the_invariants_hold_and_silence_empties_the_queue(seed):
     assert walk.grant_count > 10
 
     await asyncio.sleep(POLL_SECONDS + WIDE_GRANT_SECONDS)
-    grants, line = walk.grants, walk.grants._queue
-    assert not (len(grants) or grants.settling or grants.guarded or line.clients or line._footprint_bytes)
+    wait_queue, line = walk.wait_queue, walk.wait_queue._queue
+    assert not (
+        len(wait_queue) or wait_queue.settling or wait_queue.guarded or line.clients or line._footprint_bytes
+    )
     await asyncio.sleep(PROBATION_SECONDS)
-    assert not (grants._fairness._on_probation or grants._fairness._probation_bytes)
+    assert not (wait_queue._fairness._on_probation or wait_queue._fairness._probation_bytes)
