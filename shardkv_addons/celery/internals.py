@@ -43,6 +43,8 @@ type Request = CeleryRequest
 
 # The newest release series with which the tests have run.
 TESTED_VERSIONS = {"celery": (5, 7), "kombu": (5, 7), "billiard": (4, 3)}
+# In earlier series, a pool of greenlets reports no free slot, so its worker would never start a task.
+MIN_CELERY = (5, 7)
 RETRY_LOOP = "Connection.ensure.<locals>._ensured"
 
 # The names whose absence an import would not reveal. `Channel` and `Backend` override or call those of their
@@ -78,11 +80,14 @@ _passed_to_pools: Counter[str] = Counter()  # The requests of this process that 
 
 
 def check_worker(consumer: Any) -> None:
-    """Log untested versions and missing names. Raises ImproperlyConfigured if a required name is missing."""
+    """Log untested versions and missing names. Raises ImproperlyConfigured if the worker cannot run."""
     versions = {"celery": celery.__version__, "kombu": kombu.__version__, "billiard": billiard.__version__}
     for library, tested in TESTED_VERSIONS.items():
         version = versions[library]
         series = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
+        if library == "celery" and series < MIN_CELERY:
+            lowest = ".".join(map(str, MIN_CELERY))
+            raise ImproperlyConfigured(f"shardkv needs Celery {lowest} or later, not {version}: upgrade Celery")
         if series > tested:
             log.warning(
                 "shardkv is not tested with %s %s, but only up to %d.%d: upgrade shardkv, or pin that version",

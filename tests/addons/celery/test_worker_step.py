@@ -85,6 +85,12 @@ def test_a_worker_warns_of_an_untested_version(consumer, monkeypatch, caplog, li
     assert f"not tested with {library} {major}.{minor + 1}.0rc1" in caplog.text
 
 
+def test_a_worker_does_not_start_with_an_older_celery(consumer, monkeypatch):
+    monkeypatch.setattr("celery.__version__", "5.6.3")
+    with pytest.raises(ImproperlyConfigured, match=r"needs Celery 5\.7 or later, not 5\.6\.3"):
+        WorkerStep(consumer)
+
+
 @pytest.mark.parametrize("name", ["on_task_request", "should_stop", "on_success"])
 def test_a_worker_does_not_start_if_an_internal_name_is_missing(consumer, monkeypatch, name):
     owners = {"on_task_request": consumer, "should_stop": worker_state, "on_success": internals.CeleryRequest}
