@@ -15,7 +15,7 @@ from tests.harness import nursery
 
 # Only the last release is a supported peer. What earlier ones have stored is in `stored/`.
 LAST_RELEASE, LAST_COMMIT = "0.18", "3197efc44"
-PATHS = ("wire", "raft", "shardctrler", "client", "shardkv", "README.md", "docs", "examples")
+PATHS = ("wire", "raft", "shardctrler", "client", "shardkv*", "README.md", "docs", "examples")
 
 
 def code_of(release: str, factory: pytest.TempPathFactory) -> Path:

@@ -257,7 +257,8 @@ def _spawn_nursery(path: str | None) -> bytes:
 def _import_everything() -> None:
     importlib.import_module(f"{MODULE}.__main__")
     # The last release has everything below `shardkv`. Delete in 0.20.
-    is_last_release = importlib.util.find_spec("shardkv.process") is not None
+    # This looks for a file, because an updated checkout keeps the old folders for their bytecode.
+    is_last_release = importlib.util.find_spec("shardkv.cli.command_table") is not None
     operations = "shardkv" if is_last_release else "shardkv_ops"
     commands = importlib.import_module(f"{operations}.cli")
     for found in pkgutil.walk_packages(commands.__path__, f"{operations}.cli."):

@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "examples/README.md"])
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
 REFERENCE = re.compile(r"`([\w./-]+\.py)::([\w.]+)`")
-FILE = re.compile(r"`((?:wire|raft|shardctrler|shardkv|client|tests|bench|docs|proto)/[\w./-]+\.\w+)`")
+FILE = re.compile(r"`((?:wire|raft|shardctrler|shardkv\w*|client|tests|bench|docs|proto)/[\w./-]+\.\w+)`")
 
 
 def symbols(path: Path) -> set[str]:

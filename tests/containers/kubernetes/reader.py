@@ -205,7 +205,7 @@ clerk = ShardClerk(["{DOMAIN}:7400"], timeout=60, tls=tls)
     @contextmanager
     def checked_load(self, label):
         """Write and read during the block. An error, or a lost or repeated write, fails the test."""
-        self._reader.type(f"{self.EXEC} tee /tmp/workload.py < {ROOT}/tests/node/workload.py > /dev/null")
+        self._reader.type(f"{self.EXEC} tee /tmp/workload.py < {ROOT}/tests/ops/node/workload.py > /dev/null")
         command = self._reader.command(f"{self.EXEC} python /tmp/workload.py /tmp/{label} {label}")
         with subprocess.Popen(command, stdin=subprocess.PIPE) as workload:
             self._reader.wait_for(lambda: self.attempt(f"test -s /tmp/{label}").returncode == 0)

@@ -14,7 +14,11 @@ from pathlib import Path
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.wal import read_log
 from shardkv.shardctrler.machine import ControllerMachine
-from shardkv_ops.process.serving.wiring import RocksStore
+
+try:  # Release 0.18 has everything below `shardkv`. Delete in 0.20.
+    from shardkv.process.serving.wiring import RocksStore
+except ModuleNotFoundError:
+    from shardkv_ops.process.serving.wiring import RocksStore
 
 
 def apply_tail(machine, directory):
