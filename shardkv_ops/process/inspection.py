@@ -97,9 +97,9 @@ def process_table(roots: Iterable[int]) -> dict[int, ProcessLink]:
 
 
 def _descendants(root: psutil.Process) -> list[psutil.Process]:
-    with suppress(psutil.AccessDenied):
+    with suppress(psutil.AccessDenied, OSError):
         return root.children(recursive=True)
-    # One unreadable process fails that whole call, as where /proc has the option `hidepid=1`. This is slower.
+    # That whole call fails if /proc has the option `hidepid=1` or `subset=pid`. This search is slower.
     children: dict[int, list[psutil.Process]] = {}
     for pid in psutil.pids():
         with suppress(psutil.Error):

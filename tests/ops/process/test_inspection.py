@@ -68,16 +68,19 @@ def test_a_process_keeps_its_identity_after_a_step_of_the_clock(monkeypatch):
 
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="the test imitates an option of Linux's /proc")
-def test_descendants_are_found_although_another_process_is_unreadable(monkeypatch):
-    """With `hidepid=1`, /proc lists the processes of other users, but denies access to their files."""
+@pytest.mark.parametrize("option", ["hidepid=1", "subset=pid"])
+def test_descendants_are_found_although_proc_is_restricted(option, monkeypatch):
+    """The first option denies access to the processes of other users. The second hides all but processes."""
     open_binary = psutil._pslinux.open_binary
 
-    def open_unless_foreign(path):
-        if path.startswith(f"/proc/{os.getppid()}/"):
+    def open_unless_hidden(path):
+        if option == "subset=pid" and path == "/proc/stat":
+            raise FileNotFoundError(errno.ENOENT, "No such file or directory")
+        if option == "hidepid=1" and path.startswith(f"/proc/{os.getppid()}/"):
             raise PermissionError(errno.EPERM, "Operation not permitted")
         return open_binary(path)
 
-    monkeypatch.setattr("psutil._pslinux.open_binary", open_unless_foreign)
+    monkeypatch.setattr("psutil._pslinux.open_binary", open_unless_hidden)
     command = ["sh", "-c", "sh -c 'echo $$; read line'; exit"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         grandchild = int(child.stdout.readline())
