@@ -60,7 +60,8 @@ def find_endpoint(session: Session, given: str) -> str:
             return os.environ[name]
     if session.get_config_variable("ignore_configured_endpoint_urls"):
         return ""
-    profile, for_s3 = session.get_scoped_config(), {}
+    profile = session.get_scoped_config()
+    for_s3: dict[str, str] = {}
     if name := profile.get("services"):
         services = session.full_config["services"].get(name)
         if not services:
