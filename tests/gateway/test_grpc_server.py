@@ -82,7 +82,9 @@ async def two_servers(check: Any) -> AsyncIterator[list[Any]]:
     """A stub for each server of a pool, whose health check is `check`."""
 
     def add_services(server: Any) -> None:
-        health_pb2_grpc.add_HealthServicer_to_server(SimpleNamespace(Check=check, Watch=None), server)
+        health_pb2_grpc.add_HealthServicer_to_server(
+            SimpleNamespace(Check=check, Watch=None, List=None), server
+        )
 
     unused: Any = None
     interceptor = grpc_interceptor.AccessInterceptor(unused, GrpcConnections())

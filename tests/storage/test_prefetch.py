@@ -204,7 +204,9 @@ def with_gated_cache(scenario, value=b"v"):
 
 
 @run_with(with_gated_cache)
-async def test_reads_overlap_and_short_requests_pass_long_ones(database, cache):
+async def test_reads_overlap_and_short_requests_pass_long_ones(database, cache, *, monkeypatch):
+    # On a busy machine, starting the threads can take longer than the long request would let others pass.
+    monkeypatch.setattr(prefetch, "YIELD_SECONDS_PER_KEY", 60.0)
     long = cache.load(KEYS, inf, False)
     database.wait_for_all_threads()
     short, given_up = cache.load([b"short"], inf, False), cache.load([b"given up"], inf, False)

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client import internal
 from shardkv.client.errors import PermissionDenied
+from shardkv.client.low_level import transaction as low_level
 from shardkv.state.touches import TouchRing
 from shardkv_addons.resp import connection, parser, session
 from shardkv_addons.resp.clerk import ProxyClerk
@@ -71,13 +71,13 @@ async def test_exec_fails_after_any_write_and_only_after_a_write(world, *, queue
 async def test_the_commit_itself_validates_the_versions(world):
     client, other = await two_clients(world)
     await client.pipeline([["SET", "a", 1], ["WATCH", "a"]])
-    commit = internal.LowLevelTransaction._commit
+    commit = low_level.LowLevelTransaction._commit
 
     async def write_before_commit(tx):
         await other("SET", "a", 1)
         await commit(tx)
 
-    with mock.patch.object(internal.LowLevelTransaction, "_commit", write_before_commit):
+    with mock.patch.object(low_level.LowLevelTransaction, "_commit", write_before_commit):
         assert await execute(client, "GET b", "SET z 1") == ABORTED
 
 
@@ -85,14 +85,14 @@ async def test_the_commit_itself_validates_the_versions(world):
 async def test_the_commit_itself_validates_the_touches(world):
     client, other = await two_clients(world)
     await client("WATCH", "a")
-    commit = internal.LowLevelTransaction._commit
+    commit = low_level.LowLevelTransaction._commit
 
     async def touch_before_commit(tx):
         await other("SET", "a", 1)
         await other("DEL", "a")
         await commit(tx)
 
-    with mock.patch.object(internal.LowLevelTransaction, "_commit", touch_before_commit):
+    with mock.patch.object(low_level.LowLevelTransaction, "_commit", touch_before_commit):
         assert await execute(client, "GET b", "SET z 1") == ABORTED
 
 
@@ -111,7 +111,7 @@ async def test_a_transaction_without_a_write_notices_a_touch_too(world):
 async def test_versions_do_not_lower_the_limit_of_a_transaction(world):
     client, other = await two_clients(world)
     await client("MSET", "a", 1, "b", 1)
-    with mock.patch.object(internal, "MAX_OPERATIONS", 3):
+    with mock.patch.object(low_level, "MAX_OPERATIONS", 3):
         await client("WATCH", "a", "b")
         assert await execute(client, "GET a", "SET z 1") == [b"1", "+OK"]
         await client("WATCH", "a", "b")
