@@ -276,6 +276,7 @@ def test_a_running_node_survives_the_replacement_of_its_package_in_both_directio
     assert nodes.kill_replicas(0) == {"shardkv.cli.main"}
     nodes.settled_status(new, 3)
     nodes.restart(0, version, commands=new)
+    nodes.settled_status(new, 3)  # The node has started its replicas.
 
     install(old["PYTHONPATH"])
     assert nodes.kill_replicas(0) == {"shardkv"}
