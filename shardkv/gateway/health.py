@@ -69,6 +69,9 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
             await abort(context, CallFailed(ErrorCode.NOT_FOUND, text))
         return self._status()
 
+    async def List(self, request: Any, context: Any) -> Any:
+        return health_pb2.HealthListResponse(statuses=dict.fromkeys(self._services, self._status()))
+
     async def Watch(self, request: Any, context: Any) -> None:
         if request.service not in self._services:
             unknown = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN

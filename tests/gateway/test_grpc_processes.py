@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 import pytest
 from google.protobuf.descriptor_pool import DescriptorPool
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from bench.live import LiveCluster
@@ -60,6 +61,12 @@ def test_reflection_describes_the_public_services(site: Site) -> None:
     ):
         service = DescriptorPool(ProtoReflectionDescriptorDatabase(channel)).FindServiceByName(name)
         assert service.file.name == file and not service.file.dependencies
+
+
+def test_the_health_service_lists_the_services_of_a_process(site: Site) -> None:
+    reply = health_pb2_grpc.HealthStub(site.groups[0]).List(health_pb2.HealthListRequest(), timeout=SECONDS)
+    assert {"", "shardkv.shardkv.KV"} <= set(reply.statuses)
+    assert {each.status for each in reply.statuses.values()} == {health_pb2.HealthCheckResponse.SERVING}
 
 
 def test_every_error_has_a_reason(site: Site) -> None:
