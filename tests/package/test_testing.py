@@ -114,7 +114,8 @@ TESTS_WITH_THE_BARE_CLIENT = """
 import sys
 
 def test_the_plugin_has_imported_nothing_else():
-    own = {"shardkv", "shardkv.testing", "shardkv_ops.testing.cluster", "shardkv_ops.testing.plugin"}
+    own = {"shardkv", "shardkv.testing", "shardkv_ops", "shardkv_ops.testing"}
+    own |= {"shardkv_ops.testing.cluster", "shardkv_ops.testing.plugin"}
     assert {name for name in sys.modules if name.startswith("shardkv")} == own
 
 def test_with_a_fixture(shardkv_clerk):
