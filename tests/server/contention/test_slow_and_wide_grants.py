@@ -176,7 +176,7 @@ async def test_a_wide_transaction_gets_its_grant(world, *, kind, prefixes, count
 async def test_a_clerks_own_transactions_queue_behind_its_wide_one(world):
     clerk = world.clerk()
     await run_wide(world, Random(1), accounts_in(TWO_PREFIXES, 300), "rewrites", [clerk] * 9)
-    assert not clerk._core.wire.wide_writes
+    assert not clerk._core.wait_queue.wide_writes
 
 
 @in_small_world
