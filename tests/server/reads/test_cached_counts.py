@@ -230,3 +230,22 @@ def test_writes_stop_paying_for_a_cache_whose_blocks_they_have_invalidated(monke
         write(engine, {b"d%04d" % rng.randrange(5000): b""})
     assert not engine.key_counts.bounds
     assert count_page(engine)[2] == 5000
+
+
+def test_a_block_that_was_read_again_after_a_write_is_cached_again():
+    cache = key_counts.KeyCounts()
+    batches = [[b"a", b"a1", b"a2", b"a3"], [b"b", b"b1", b"b2", b"b3"], [b"c"]]
+    list(cache.record(b"a", b"z", batches))
+    cache.invalidate([], [b"a1"])
+    assert cache.next_gap(b"a", b"c") == (0, b"a", b"b")
+
+    list(cache.record(b"a", b"b", [[b"a", b"a2", b"a3"]]))
+    assert cache.next_gap(b"a", b"c") == (7, b"c", b"c")
+
+
+@pytest.mark.parametrize(("end", "batches"), [(b"b5", [[b"b"]]), (b"b", [])])
+def test_a_small_or_empty_gap_at_the_end_of_a_range_adds_no_block(end, batches):
+    cache = key_counts.KeyCounts()
+    list(cache.record(b"a", b"z", [[b"a", b"a1", b"a2", b"a3"], [b"b"]]))
+    list(cache.record(b"b", end, batches))
+    assert cache.bounds == [b"a", b"b"]
