@@ -13,6 +13,8 @@ PATTERNS = (
     r"compat/test_killed.py::test_the_move\w+\[0\.(3|9|11|14)\]",
     # Further variants of a procedure with real processes.
     r"majority/test_table.py::test_every_call_works_in_time\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
+    r"majority/test_table.py::test_every_call_works_in_time\[(tls-no_controllers|local-dead)\]",
+    r"ops/planning/test_node_links.py::test_can_stop_waits_for_the_link_between_two_followers\[5",
     r"ops/node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
     r"cluster/test_large_entries.py::",
     r"ops/node/test_broken_links.py",
@@ -35,6 +37,12 @@ PATTERNS = (
     r"shardctrler/test_lost_map.py::test_the_map_is_rebuilt_from_the_groups\[[3-5]\]",
     r"sim/suite/test_backups.py::test_restores_match_the_model\[[2-5]\]",
     r"sim/suite/test_old_machines.py::test_random_histories_with_old_machines_lose_no_write\[[12]\]",
+    r"addons/backup/test_restore_layout.py::test_a_restore_that_is_killed_at_any\w+\[(True-[135]|False-[024])\]",
+    r"addons/verify/test_runs.py::test_the_faults_of_the_main_soak_raise_no_alarm\[[13]\]",
+    r"shardctrler/test_balance_faults.py::test_a_hot_range_walks_for_hours_amid_all_faults\[1-10\]",
+    r"majority/liveness/test_liveness.py::test_full_groups_serve_reads_for_longer_than_the_default_timers",
+    # The largest scopes of the search over moves and recoveries.
+    r"ownership/test_scopes.py::\w+\[(all-faults|silent-groups|two-shards|hasty-rebuilds|lost-map)\]",
     # The limits that take many megabytes or operations to reach, and further shapes of the others.
     r"limits/test_keys_and_values.py::\w+\[(long_keys|highest|frozen)",
     r"limits/test_real_processes.py::\w+\[(highest|1024|4096|20000)",
@@ -44,6 +52,7 @@ PATTERNS = (
     r"limits/test_ttls.py::test_ttls_of_ten_years\w+\[connect",
     r"limits/test_users.py::test_(the_last_of|the_users_must_fit|a_user_works)",
     # Checks of the simulations, the benchmarks and the mutation tool.
+    r"ownership/test_planted_faults.py::test_a_planted_fault_shows_only_with_the_bound\w+\[a_source_acts",
     r"mutants/test_liveness.py::test_the_\w+_is_found",
     r"mutants/test_mutants.py::test_the_mutant_is_found",
     r"mutants/test_(leases|queues|versions).py::test_the_violation_is_found",
