@@ -1,5 +1,7 @@
 """Nothing grows with the age of a cluster, beyond what `bounds.py` states."""
 
+from contextvars import Context
+
 import pytest
 
 from tests.aging.census import SCENARIOS, find_growth
@@ -9,5 +11,6 @@ pytestmark = pytest.mark.costly
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_nothing_grows_beyond_its_bound(scenario):
-    growth = find_growth(scenario)
+    # Every task would inherit the context variables that earlier tests have left, and count their items.
+    growth = Context().run(find_growth, scenario)
     assert not growth, f"these counts have grown: {growth}"
