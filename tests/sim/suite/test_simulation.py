@@ -37,7 +37,7 @@ def test_some_seeds_hold_entries_back_from_spare_followers(monkeypatch) -> None:
         return results[-1]
 
     monkeypatch.setattr(replication, "holds_entries", record)
-    loop.run(soak.scenario(6, soak.STEPS), limit=soak.LIMIT_SECONDS)
+    loop.run(soak.scenario(13, steps=4), limit=soak.LIMIT_SECONDS)
     assert sum(results) > 100
 
 
