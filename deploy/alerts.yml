@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus. The annotation `do` says what to do, and docs/failures.md has the details.
+# Alerting rules for Prometheus. The annotation `do` says what to do, and docs/operations/failures.md has the details.
 #
 # The labels job, namespace and cluster of a target together identify its cluster, and any of them may be absent.
 # They come from Prometheus and not from the servers, so that a target has them even while it is down.

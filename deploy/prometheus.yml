@@ -1,4 +1,4 @@
-# Scrapes the three machines of docs/by-hand.md: a controller and a replica of group 1 on each.
+# Scrapes the three machines of docs/operations/by-hand.md: a controller and a replica of group 1 on each.
 # To scrape another cluster, add its targets with another value of the label `cluster`.
 rule_files: [alerts.yml]
 scrape_configs:

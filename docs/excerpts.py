@@ -4,7 +4,7 @@ A chapter asks for an excerpt with a marker, which a fenced block follows:
 
     <!-- excerpt: raft/protocol/core.py::Raft.propose -->
     <!-- excerpt: raft/wal.py::Wal.append from "text of the first line" to "text of the last line" -->
-    <!-- excerpt: docs/tour/bugs/vote-twice.patch -->
+    <!-- excerpt: docs/internals/tour/bugs/vote-twice.patch -->
 
 The symbol is a function, a class, a member of a class or a constant. `from` and `to` are optional, and each
 selects the first line that contains its text. Without a symbol, they select from the whole file.

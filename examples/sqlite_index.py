@@ -7,7 +7,7 @@
 
 Each event is committed together with its token, so a restart neither skips nor repeats a change. With the
 retention rule, that token is valid for a day. If the changes are gone, a `Reset` makes the index list the keys
-again. docs/watches.md shows how to renew the token while no key changes.
+again. docs/guide/watches.md shows how to renew the token while no key changes.
 """
 
 import sqlite3

@@ -1,7 +1,8 @@
 """The test suite: unit tests, deterministic simulations, and tests with real processes.
 
 Begin with `conftest.py`, whose fixtures and settings apply to every test. It fails a test that starts a process
-without a mark such as `processes`. `docs/testing.md` explains the marks, and which test suits which change.
+without a mark such as `processes`. `docs/internals/testing.md` explains the marks, and which test suits which
+change.
 
 The tests mirror the three parts of the source, and `make test-part PART=store`, `ops` or `addons` runs those of
 one part. These folders, and the folders in them, test the package of the same name:

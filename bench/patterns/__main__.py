@@ -4,7 +4,7 @@ A REVISION is a Git revision, or `.` for the working tree. Each runs its own cle
 three replicas. They take turns in each row of the table, which is printed as it grows.
 
 `--guard` fails if the last revision has under half of the rate of the one before it, or under half of its own
-rate with fewer callers. docs/performance.md describes the patterns.
+rate with fewer callers. docs/guide/performance.md describes the patterns.
 """
 
 import argparse

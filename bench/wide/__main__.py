@@ -6,7 +6,7 @@ etcd if it has the job, and `etcd` and `etcdctl` are on the PATH.
 
 A time is the median of the rounds' medians. A speed is the baseline's time divided by the revision's, with its
 range over the rounds. The exit status is 1 if a job of the last revision fails. `--guard` also fails if one
-takes over 1.5 times as long as in the revision before it. docs/performance.md describes the jobs.
+takes over 1.5 times as long as in the revision before it. docs/guide/performance.md describes the jobs.
 """
 
 import argparse

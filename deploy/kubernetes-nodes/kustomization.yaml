@@ -1,4 +1,4 @@
-# Deploys a cluster of nodes and its archiver. docs/containers.md has the commands that create the Secrets and
+# Deploys a cluster of nodes and its archiver. docs/operations/containers.md has the commands that create the Secrets and
 # found the cluster. First build the image, push it to a registry that your machines can reach, and set its
 # name under `images` below:
 #   docker build -t registry.example/shardkv:0.19.0 . && docker push registry.example/shardkv:0.19.0

@@ -29,7 +29,7 @@ spec:
   # Only `kubectl scale` sets `replicas`. With a number here, `kubectl apply` would shrink a set that has grown.
   podManagementPolicy: Parallel
   # Kubernetes' own rolling update cannot wait for `can-stop` beyond the grace period. So it replaces no pod,
-  # and the loop in docs/containers.md does.
+  # and the loop in docs/operations/containers.md does.
   updateStrategy: {type: OnDelete}
   # Scaling down by mistake must not delete data.
   persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
@@ -147,5 +147,5 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
-        # `kubectl apply` cannot change this size. docs/containers.md says how to enlarge the volumes.
+        # `kubectl apply` cannot change this size. docs/operations/containers.md says how to enlarge the volumes.
         resources: {requests: {storage: 20Gi}}

@@ -64,8 +64,8 @@ SELECTED = {
 API_INTRODUCTION = """\
 # API reference
 
-Import all names from `shardkv`. `shardkv.__version__` is the installed version. The [client guide](client.md)
-has examples. The signatures use these types:
+Import all names from `shardkv`. `shardkv.__version__` is the installed version. The
+[client guide](../client.md) has examples. The signatures use these types:
 
 | type | meaning |
 | --- | --- |
@@ -297,7 +297,7 @@ def api_page() -> Iterator[str]:
     yield "## Tracing"
     yield (
         "Import `ShardKVInstrumentor` from `shardkv.otel`, which needs the extra `otel`.\n"
-        "[Monitoring](monitoring.md#traces) has an example, and describes the spans."
+        "[Tracing](../addons/tracing.md) has an example, and describes the spans."
     )
     yield from describe_class(otel.ShardKVInstrumentor)
     yield "## Fixtures for tests"

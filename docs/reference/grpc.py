@@ -55,7 +55,7 @@ def describe_proto(file: Any) -> Iterator[str]:
 
     (service,) = file.service
     yield f"## Service `{service.name}`"
-    yield f"[{file.name}](../proto/{file.name}) defines `{file.package}.{service.name}`."
+    yield f"[{file.name}](../../proto/{file.name}) defines `{file.package}.{service.name}`."
     (introduction,) = (each.leading_comments for each in file.source_code_info.location if each.path == [6, 0])
     yield from (textwrap.fill(inline(" ".join(each.split())), WIDTH) for each in introduction.split("\n\n"))
     calls = [

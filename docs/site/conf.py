@@ -22,7 +22,7 @@ version = release = version_of("shardkv")
 
 extensions = ["myst_parser"]
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/*.md", "docs/tour/*.md", "examples/README.md"]
+include_patterns = ["*.md", "docs/**.md", "examples/README.md"]
 # Sphinx walks through all other directories, and follows their links.
 exclude_patterns = [
     "**/node_modules",
@@ -42,13 +42,14 @@ myst_heading_anchors = 4
 
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)\.md\)")
 TOPIC_ROW = re.compile(r"^\| ([^|]+) \| (\[.+) \|$", re.MULTILINE)
-TOUR = "docs/tour/README"
+TOUR_FOLDER = "docs/internals/tour"
+TOUR = f"{TOUR_FOLDER}/README"
 
 
 def topics():
     """Return the pages of each topic. The README's table omits the README itself, and the tour's chapters."""
     table = (ROOT / "README.md").read_text().partition("## Documentation")[2]
-    chapters = [f"docs/tour/{path.stem}" for path in sorted(ROOT.glob("docs/tour/[0-9]*.md"))]
+    chapters = [f"{TOUR_FOLDER}/{path.stem}" for path in sorted(ROOT.glob(f"{TOUR_FOLDER}/[0-9]*.md"))]
     pages_by_topic = {topic: LINK.findall(links) for topic, links in TOPIC_ROW.findall(table)}
     pages_by_topic["Start"].insert(0, "README")
     for pages in pages_by_topic.values():

@@ -2,7 +2,7 @@
 
 A *load* is a rate of work units per second, which `shardkv/state/shard_load.py` defines. A *window* is the
 period that one load report of a group covers.
-Some messages, docs/balancing.md and the help of `admin auto` state these values in words.
+Some messages, docs/groups.md and the help of `admin auto` state these values in words.
 """
 
 from dataclasses import dataclass

@@ -1,6 +1,6 @@
 """The audit log: records logins, denials and changes as JSON Lines.
 
-docs/audit-reference.md is generated from the next two tables. A line has these fields:
+docs/operations/audit-reference.md is generated from the next two tables. A line has these fields:
 
     time            The time of the event, in ISO 8601 and UTC, with milliseconds.
     kind            The kind of the event, which the next table explains.

@@ -1,6 +1,6 @@
 """The errors of gRPC calls: a status code, a message for people, and trailing metadata for programs.
 
-docs/grpc.md lists the reasons. They are part of the public API.
+docs/guide/grpc.md lists the reasons. They are part of the public API.
 
 A program sees only the error of its last call, but a write may consist of several: gRPC repeats a call under a
 retry policy, and a caller repeats one with the same identity. `CallFailed.for_whole_write` accounts for them.

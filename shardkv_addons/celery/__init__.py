@@ -1,4 +1,4 @@
-"""A broker and a result backend for Celery, built on the clerk's public API. docs/celery.md is their manual.
+"""A broker and a result backend for Celery, built on the clerk's public API (docs/addons/celery.md).
 
     broker_url = result_backend = "shardkv://host:7400"
 

@@ -1,4 +1,4 @@
-"""The HTTP proxy: it serves keys to curl and any HTTP library. docs/http.md is the guide for callers.
+"""The HTTP proxy: it serves keys to curl and any HTTP library. docs/addons/http.md is the guide for callers.
 
 Begin with `proxy.py`. A request passes the first two files, and then one of the three with routes:
 

@@ -21,7 +21,7 @@ from shardkv_addons.http.sliced_response import SLICE_BYTES, SlicedResponse
 
 @dataclass(frozen=True, slots=True)
 class HttpLimits:
-    """The limits of a connection. docs/http.md states them."""
+    """The limits of a connection. docs/addons/http.md states them."""
 
     line_bytes: int = 64 << 10  # The request line, which may have a percent-encoded key or a watch's token.
     body_seconds: float = 30.0  # A request's body must arrive within this time.

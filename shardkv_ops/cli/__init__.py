@@ -2,7 +2,7 @@
 
 Begin with `data/keys.py`, whose `put` shows the three steps of a command: click parses the arguments, the
 client or `shardkv_ops.admin` does the work, and the command prints the result. The docstring of a command is
-its help, from which docs/command-reference.md is generated.
+its help, from which docs/guide/command-reference.md is generated.
 
 `main.py` reports all errors, and imports a command only when it runs. It finds it in `command_table.py`, or
 for `admin …` in `admin_group.py`. Each subject has a folder, and what two subjects need is in `shared/`:

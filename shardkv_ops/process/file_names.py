@@ -1,6 +1,6 @@
 """The names of files in a replica's data directory, importable without the optional `server` dependencies.
 
-A replica's directory has these files. `docs/formats.md` lists the versions of their formats.
+A replica's directory has these files. `docs/internals/formats.md` lists the versions of their formats.
 
     identity.json               cluster, group, replica, engine, incarnation, first members and level
     .lock                       the running process's lock

@@ -2,8 +2,8 @@
 the first one.
 
 The process polls the file every few seconds, so an operator can rotate a secret without a restart
-(docs/security.md, "The secret"). If the file is unreadable or invalid, the process keeps its current secrets,
-and logs an error.
+(docs/operations/security.md, "The secret"). If the file is unreadable or invalid, the process keeps its current
+secrets, and logs an error.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""HTTP callers that retry as docs/http.md advises, and record their operations in a workload's history.
+"""HTTP callers that retry as docs/addons/http.md advises, and record their operations in a workload's history.
 
 A write with an Idempotency-Key is repeated at another proxy until it has a result, and is recorded as one
 operation. Any other write is sent once. It is left out of the history if its error says that it was not

@@ -7,7 +7,7 @@ from tests.check.sources import ROOT
 
 
 class Procedure:
-    def __init__(self, heading, page="docs/failures.md"):
+    def __init__(self, heading, page="docs/operations/failures.md"):
         text = (ROOT / page).read_text()
         section = text.split(f"## {heading}\n")[1].split("\n#")[0]
         self._introduction, *self._steps = re.split(r"(?m)^\d+\. ", section)

@@ -21,6 +21,12 @@ RAFT_FILES = {
 }
 
 
+def page_named(name: str) -> Path:
+    """The page of the manual with this file name, in whichever folder it lies."""
+    (page,) = (MANUAL / "docs").rglob(name)
+    return page
+
+
 @dataclass(frozen=True)
 class Import:
     module: str  # This follows the folders: `raft.replica`, not `shardkv.raft.replica`.

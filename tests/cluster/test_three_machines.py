@@ -1,4 +1,4 @@
-"""Follows docs/by-hand.md on four hosts in network namespaces, including its recoveries."""
+"""Follows docs/operations/by-hand.md on four hosts in network namespaces, including its recoveries."""
 
 import os
 import re
@@ -132,11 +132,11 @@ def blocks(page, heading):
 
 @pytest.mark.processes
 def test_the_pages_lead_to_a_cluster_with_tls_users_and_backups_and_through_three_recoveries(tmp_path):
-    certificates, processes, users = blocks("docs/by-hand.md", r"\d\. ")
-    (backups,) = blocks("docs/backups.md", "Schedule backups")
-    empty_disk, accept_disk = blocks("docs/by-hand.md", "A disk is lost")
-    (recover,) = blocks("docs/by-hand.md", "A majority is lost")
-    (rebuild_map,) = blocks("docs/by-hand.md", "All controllers lost")
+    certificates, processes, users = blocks("docs/operations/by-hand.md", r"\d\. ")
+    (backups,) = blocks("docs/addons/backups.md", "Schedule backups")
+    empty_disk, accept_disk = blocks("docs/operations/by-hand.md", "A disk is lost")
+    (recover,) = blocks("docs/operations/by-hand.md", "A majority is lost")
+    (rebuild_map,) = blocks("docs/operations/by-hand.md", "All controllers lost")
     exports = "".join(line + "\n" for line in users.splitlines() if line.startswith("export"))
     with Hosts(4, "10.0.0") as hosts:
         machines = Machines(hosts, tmp_path)
@@ -177,7 +177,7 @@ def test_the_pages_lead_to_a_cluster_with_tls_users_and_backups_and_through_thre
 
 
 def test_all_processes_restart_in_another_network_with_new_certificates_and_options(tmp_path):
-    certificates, processes, users = blocks("docs/by-hand.md", r"\d\. ")
+    certificates, processes, users = blocks("docs/operations/by-hand.md", r"\d\. ")
     exports = "".join(line + "\n" for line in users.splitlines() if line.startswith("export"))
     with Hosts(4, "10.0.0") as hosts:
         machines = Machines(hosts, tmp_path)
@@ -219,4 +219,4 @@ def test_all_processes_restart_in_another_network_with_new_certificates_and_opti
 
 
 def test_the_page_has_the_blocks_that_are_typed():
-    assert len(blocks("docs/by-hand.md", r"\d\. ")) == 3
+    assert len(blocks("docs/operations/by-hand.md", r"\d\. ")) == 3

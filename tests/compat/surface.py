@@ -39,7 +39,7 @@ from shardkv_ops.local.ports import free_port_base
 from tests.check.sources import PACKAGES, ROOT
 
 LIST = Path(__file__).with_name("surface.txt")
-# Applications import these modules (`docs/formats.md`).
+# Applications import these modules (`docs/internals/formats.md`).
 MODULES = ("shardkv", "shardkv.frames", "shardkv.otel", "shardkv.testing")
 PROTOBUF_MODULES = ("shardkv.kv_pb2", "shardkv.shardctrler.controller_pb2")
 # Only a slow `bench` has a timeline, and a leader shows a link only once it has measured its RTT. A replica
@@ -100,7 +100,7 @@ def static() -> set[str]:
     facts += (fact for clerk in (ShardClerk, AsyncShardClerk) for fact in _returned_objects(clerk))
     facts += _command(importlib.import_module("shardkv_ops.cli.main").main, None, "shardkv")
     facts += (fact for path in PROTOBUF_MODULES for fact in _protobuf(path))
-    shown = _variables([ROOT / "README.md", *ROOT.glob("docs/*.md")])
+    shown = _variables([ROOT / "README.md", *ROOT.glob("docs/**/*.md")])
     facts += (f"environment {each}" for each in shown & _variables(_sources()))
     facts += _proxy_routes()
     facts += _proxy_parameters()

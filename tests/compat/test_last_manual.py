@@ -36,12 +36,17 @@ def manual(tmp_path_factory):
 
 
 def written_pages(manual):
-    pages = [manual / "README.md", *sorted(manual.glob("docs/*.md"))]
-    return [page for page in pages if not page.read_text().startswith("<!-- Generated")]
+    pages = [manual / "README.md", *sorted(manual.glob("docs/**/*.md"))]
+    return [page for page in pages if page.parent.name != "tour" and "<!-- Generated" not in page.read_text()]
+
+
+def current_version_of(page):
+    """Today's page with the same name, or None if the page has been merged into another."""
+    return next((each for each in written_pages(ROOT) if each.name == page.name), None)
 
 
 def programs(page):
-    blocks = FENCE.findall(page.read_text()) if page.exists() else []
+    blocks = FENCE.findall(page.read_text()) if page else []
     return [text for language, text in blocks if language == "python"]
 
 
@@ -49,7 +54,7 @@ def programs(page):
 def test_the_programs_that_have_changed_since_still_run(manual):
     tests = set()
     for page in written_pages(manual):
-        if programs(page) and programs(page) != programs(ROOT / page.relative_to(manual)):
+        if programs(page) and programs(page) != programs(current_version_of(page)):
             in_guide = f"tests/manual/test_guide.py::test_the_python_blocks_run_as_printed[{page.name}]"
             tests.add(TEST_OF_PAGE.get(page.name, in_guide))
     for example in manual.glob("examples/*.py"):

@@ -90,7 +90,7 @@ class Nodes:
         self.run(version, "init", "--admin", "root", *NODE_FILES)
 
     def restart(self, n, version, commands):
-        """Follow "How to upgrade" of docs/upgrading.md, with the commands of the version `commands`."""
+        """Follow "How to upgrade" of the manual, with the commands of the version `commands`."""
         can_stop = "admin", "node", "can-stop", self.addresses[n]
         until(lambda: not self.run(commands, *can_stop, check=False).returncode, seconds=90)
         self._running[n].terminate()

@@ -1,4 +1,4 @@
-"""The data directories and backups of earlier releases open without loss (`docs/formats.md`)."""
+"""The data directories and backups of earlier releases open without loss (`docs/internals/formats.md`)."""
 
 from base64 import b64decode
 from pathlib import Path

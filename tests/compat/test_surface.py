@@ -1,4 +1,4 @@
-"""A program that follows the manual keeps working: nothing leaves the public surface (`docs/formats.md`)."""
+"""A program that follows the manual keeps working: nothing leaves the public surface."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Rolling upgrades (`docs/formats.md`): clients and servers of the last release work with ours."""
+"""Rolling upgrades (`docs/internals/formats.md`): clients and servers of the last release work with ours."""
 
 import sys
 from pathlib import Path

@@ -108,7 +108,7 @@ def test_the_file_publishes_every_port_of_the_nodes_on_loopback_only():
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy")
 @pytest.mark.timeout(300)
 def test_the_host_uses_the_cluster_and_lost_volumes_are_reported(tmp_path):
-    _, up, status = shell_blocks("docs/containers.md")[0].text.splitlines()
+    _, up, status = shell_blocks("docs/operations/containers.md")[0].text.splitlines()
     assert up == "docker compose up --detach"
     with Hosts(2) as hosts, Engine(tmp_path) as engine:
         compose = Compose(engine, hosts)

@@ -1,4 +1,4 @@
-"""Each procedure of docs/containers.md works on the built image, under a real Kubernetes control plane.
+"""Each procedure of docs/operations/containers.md works on the built image, under a real control plane.
 
 The tests share one cluster. Each can run alone, and leaves three healthy pods with all keys written so far.
 """

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.costly
 
 
 ROOT = Path(__file__).parents[2]
-ROWS = re.findall(r'^ +\("(grpc\.[\w.]+)", (\d+)\),$', (ROOT / "docs" / "grpc.md").read_text(), re.M)
+ROWS = re.findall(r'^ +\("(grpc\.[\w.]+)", (\d+)\),$', (ROOT / "docs/guide/grpc.md").read_text(), re.M)
 SETTINGS = {name: int(value) for name, value in ROWS}
 
 
@@ -55,7 +55,7 @@ async def test_a_server_accepts_the_pings_on_an_idle_connection_and_during_a_qui
 
 
 def test_the_retry_policy_of_the_guide_repeats_the_largest_request():
-    guide = re.search(r"(?ms)^backoff = .*?^\]$", (ROOT / "docs" / "grpc.md").read_text())[0]
+    guide = re.search(r"(?ms)^backoff = .*?^\]$", (ROOT / "docs/guide/grpc.md").read_text())[0]
     names, were_marked = {"json": json}, []
     exec(guide, names)
 

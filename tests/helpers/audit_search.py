@@ -9,7 +9,7 @@ from tests.check.sources import ROOT
 
 def search(data, beginning, **variables):
     """The output of the command in the manual that begins with this word."""
-    section = (ROOT / "docs/security.md").read_text().partition("## The audit log")[2]
+    section = (ROOT / "docs/operations/security.md").read_text().partition("## The audit log")[2]
     command = re.search(f"```text\n({beginning}\\b.*?)```", section, re.DOTALL)[1]
     script = command.replace("/var/lib/shardkv", str(data))
     environment = os.environ | {"LC_ALL": "C.UTF-8"} | variables

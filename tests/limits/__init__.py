@@ -1,4 +1,4 @@
-"""Tests on both sides of each row of `docs/limits.md`. Begin with `test_ttls.py`.
+"""Tests on both sides of each row of `docs/guide/limits.md`. Begin with `test_ttls.py`.
 
 Just below a limit, a call must work in its least favourable shape. Just above it, the call must be refused
 quickly, and change nothing. `test_rows.py` fails if a row lacks a test on either side.

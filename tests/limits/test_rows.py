@@ -1,4 +1,4 @@
-"""Each row of docs/limits.md has a test on both sides."""
+"""Each row of docs/guide/limits.md has a test on both sides."""
 
 import ast
 import re
@@ -11,7 +11,7 @@ SIDES = ("below", "above")
 
 
 def documented_rows():
-    table = (ROOT / "docs/limits.md").read_text().split("\n\n")[1]
+    table = (ROOT / "docs/guide/limits.md").read_text().split("\n\n")[1]
     _header, _rule, *rows = re.findall(r"(?m)^\| (.+?) \|", table)
     return set(rows)
 
@@ -43,7 +43,7 @@ def test_the_tests_name_exactly_the_rows_of_the_manual(side):
     tested = set().union(*(rows_named_in(source, side) for source in sources))
     documented = documented_rows()
     assert not documented - tested, f"these rows need a test with `@{side}`"
-    assert not tested - documented, "docs/limits.md has no such rows"
+    assert not tested - documented, "docs/guide/limits.md has no such rows"
 
 
 def test_only_the_decorators_of_tests_count():

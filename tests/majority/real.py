@@ -119,7 +119,7 @@ class RealCluster(Cluster):
 
 
 class RealNodes(RealCluster):
-    """Three nodes with TLS and access control, as in docs/deploy.md."""
+    """Three nodes with TLS and access control, as in docs/operations/deploy.md."""
 
     hosts = ("127.0.76.1", "127.0.76.2", "127.0.76.3")
     other_host, spare_host = hosts[1], "127.0.76.4"

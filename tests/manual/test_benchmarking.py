@@ -1,4 +1,4 @@
-"""Runs the commands of docs/benchmarking.md with short loads. It checks their output, but never a speed."""
+"""Runs the commands of docs/addons/benchmarking.md with short loads. It checks their output, not a speed."""
 
 import re
 from pathlib import Path
@@ -45,7 +45,7 @@ def run_recipe(shell: Shell, block: Block) -> None:
 def test_the_page_loads_two_groups_then_one_and_shows_a_move(tmp_path: Path) -> None:
     groups_by_run = []
     with open_shell(tmp_path) as shell:
-        for block in shell_blocks("docs/benchmarking.md"):
+        for block in shell_blocks("docs/addons/benchmarking.md"):
             if block.heading == RECIPE:
                 run_recipe(shell, block)
                 continue

@@ -149,7 +149,7 @@ def test_the_manifests_of_a_proxy_name_its_ports_and_the_image_of_the_nodes(kind
 
 
 def test_the_guide_has_the_units_of_the_proxies():
-    (unit,) = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/deploy.md").read_text(), re.S)
+    (unit,) = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/operations/deploy.md").read_text(), re.S)
     assert (DEPLOY / "systemd/shardkv-http.service").read_text().endswith(unit)
     for_redis = unit.replace("http", "redis").replace("HTTP", "Redis").replace("7481", "7482")
     assert (DEPLOY / "systemd/shardkv-redis.service").read_text().endswith(for_redis)
@@ -201,7 +201,7 @@ def test_prometheus_scrapes_what_the_units_serve_and_accepts_the_alerts():
     (job,) = yaml.safe_load((DEPLOY / "prometheus.yml").read_text())["scrape_configs"]
     assert {target.rpartition(":")[2] for target in job["static_configs"][0]["targets"]} == ports
     rules = yaml.safe_load((DEPLOY / "alerts.yml").read_text())["groups"][0]["rules"]
-    metrics = (ROOT / "docs/metrics-reference.md").read_text()
+    metrics = (ROOT / "docs/operations/metrics-reference.md").read_text()
     for rule in rules:
         for name in re.findall(r"\bshardkv_(\w+)", rule["expr"]):
             assert f"`shardkv_{name}`" in metrics, f"{rule['expr']}: no process has shardkv_{name}"
@@ -277,7 +277,7 @@ def test_the_archiver_unit_can_write_to_the_directory_that_it_suggests_and_to_no
 
 def test_the_certificates_of_the_guide_name_the_host_of_the_web_page() -> None:
     web = tomllib.loads((DEPLOY / "systemd" / "controller.toml").read_text())["web"]
-    guide = (DEPLOY.parent / "docs" / "by-hand.md").read_text().replace("\\\n", "")
+    guide = (DEPLOY.parent / "docs/operations/by-hand.md").read_text().replace("\\\n", "")
     (command,) = re.findall(r"shardkv certs .* --name controller-.*", guide)
     assert f"https://{web}/" in guide and f"--host {web.partition(':')[0]} " in command
 

@@ -69,7 +69,7 @@ def test_the_pages_and_sections_that_the_source_and_the_deployment_files_name_ex
     texts += [file.read_text() for file in (ROOT / "deploy").rglob("*") if file.is_file()]
     mention = re.compile(r'(?:"([^"\n]+)" in )?(docs/[\w/-]+\.md)(?:#([\w-]+)|, "([^"\n]+)")?')
     mentions = {each for text in texts if "docs/" in text for each in mention.findall(text)}
-    assert ("All addresses have changed", "docs/failures.md", "", "") in mentions
+    assert ("All addresses have changed", "docs/operations/failures.md", "", "") in mentions
     for title_before, page, anchor, title_after in mentions:
         titles = re.findall(r"(?m)^#+ (.+)$", (ROOT / page).read_text())
         if section := title_before or anchor or title_after:
@@ -85,7 +85,7 @@ def table_in(page: str, heading: str) -> list[list[str]]:
 
 def test_each_fast_path_is_listed_with_its_general_path_and_a_test() -> None:
     """Each cell must name code in a form whose existence the first test of this file checks."""
-    rows = table_in("docs/architecture.md", "Fast paths")
+    rows = table_in("docs/internals/architecture.md", "Fast paths")
     assert rows
     for fast_path, general_path, test in rows:
         assert test.startswith("`tests/"), fast_path
@@ -94,7 +94,7 @@ def test_each_fast_path_is_listed_with_its_general_path_and_a_test() -> None:
 
 
 def test_the_table_of_topics_names_test_files_and_exactly_the_soaks_that_exist() -> None:
-    rows = table_in("docs/testing.md", "Where a topic is tested")
+    rows = table_in("docs/internals/testing.md", "Where a topic is tested")
     assert all(FILE.match(files) for _, files, _ in rows)
     assert {soak for _, _, soaks in rows for soak in re.findall(r"`(\w+)`", soaks)} == SOAKS.keys()
 
@@ -115,7 +115,7 @@ def diagram() -> str:
 
 
 def test_the_state_diagram_is_the_table() -> None:
-    chapter = "docs/tour/6-migration.md"
+    chapter = "docs/internals/tour/6-migration.md"
     assert diagram() in (ROOT / chapter).read_text(), f"{chapter} should hold:\n{diagram()}"
 
 
@@ -182,7 +182,7 @@ def test_the_examples_in_the_help_are_command_lines(tmp_path: Path, monkeypatch:
 
 
 def test_the_messages_in_the_table_of_failures_exist() -> None:
-    """The first table of docs/failures.md quotes them, with … for what differs."""
+    """The first table of docs/operations/failures.md quotes them, with … for what differs."""
     messages = set[str]()
     for source in sources():
         if source.package != "bench":
@@ -193,7 +193,7 @@ def test_the_messages_in_the_table_of_failures_exist() -> None:
                 elif isinstance(node, ast.Constant) and isinstance(node.value, str):
                     messages.add(node.value)
     everything = "\n".join(messages)
-    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/failures.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/operations/failures.md").read_text(), re.MULTILINE)
     quoted = [
         part.strip() for row in rows for text in re.findall(r"`([^`]+)`", row) for part in text.split("…")
     ]
@@ -202,13 +202,13 @@ def test_the_messages_in_the_table_of_failures_exist() -> None:
 
 
 def test_the_table_for_users_of_other_stores_names_methods_of_the_clerk() -> None:
-    cells = re.findall(r"\| ([^|]+) \|$", (ROOT / "docs/from-etcd-or-redis.md").read_text(), re.MULTILINE)
+    cells = re.findall(r"\| ([^|]+) \|$", (ROOT / "docs/guide/from-etcd-or-redis.md").read_text(), re.MULTILINE)
     names = re.findall(r"`(\w+)", " ".join(cells))
     assert len(names) > 10 and all(hasattr(shardkv.ShardClerk, name) for name in names), names
 
 
 def test_the_api_reference_has_every_public_name() -> None:
-    page = (ROOT / "docs/api.md").read_text()
+    page = (ROOT / "docs/guide/api.md").read_text()
     described = re.findall(r"^### `(\w+)`$", page, re.MULTILINE) + re.findall(
         r"^\| `([A-Z]{2,})` ", page, re.MULTILINE
     )
@@ -233,8 +233,8 @@ def test_the_site_builds_without_a_warning(tmp_path: Path) -> None:
         check=False,
     )
     assert made.returncode == 0, made.stderr
-    assert "OutcomeUnknown" in (tmp_path / "docs/api.html").read_text()
-    assert "highlight-mermaid" in (tmp_path / "docs/tour/6-migration.html").read_text(), (
+    assert "OutcomeUnknown" in (tmp_path / "docs/guide/api.html").read_text()
+    assert "highlight-mermaid" in (tmp_path / "docs/internals/tour/6-migration.html").read_text(), (
         "diagrams.js looks for this class"
     )
     for page in tmp_path.rglob("*.html"):
@@ -244,7 +244,7 @@ def test_the_site_builds_without_a_warning(tmp_path: Path) -> None:
 
 def test_each_ratio_to_etcd_follows_from_its_row_and_the_readme_only_repeats_them() -> None:
     ratio = r"\d+\.\d+ \([\d.–]+\)"
-    page = (ROOT / "docs/performance.md").read_text()
+    page = (ROOT / "docs/guide/performance.md").read_text()
     rows = re.findall(rf"\S \| ([\d,]+) \| ([\d,]+) \| ({ratio})", page)
     for etcd, ours, cell in rows:
         printed, _ = cell.split()

@@ -1,4 +1,4 @@
-"""The numbers in the table of docs/limits.md are those of the code."""
+"""The numbers in the table of docs/guide/limits.md are those of the code."""
 
 import re
 
@@ -46,7 +46,7 @@ def numbers_in(text):
 
 
 def documented_limits():
-    table = (ROOT / "docs/limits.md").read_text().split("\n\n")[1]
+    table = (ROOT / "docs/guide/limits.md").read_text().split("\n\n")[1]
     _header, _rule, *rows = re.findall(r"(?m)^\| (.+) \| (.+) \|$", table)
     return {what: numbers_in(limit) for what, limit in rows}
 

@@ -1,5 +1,5 @@
 """The Python blocks of each page run as printed and in order, on a real cluster. So do the calls of
-docs/grpc.md.
+docs/guide/grpc.md.
 
 A page starts with an empty cluster and no names. Only the addresses of `make up` are replaced. An expression
 must have the value that the comment behind it shows.
@@ -21,7 +21,7 @@ from google.protobuf import json_format, message_factory
 
 from shardkv import ClerkClosed, ShardClerk, kv_pb2, kv_pb2_grpc
 from shardkv.testing import ThrowawayCluster
-from tests.check.sources import MANUAL
+from tests.check.sources import MANUAL, page_named
 from tests.helpers.redis_proxy import redis_proxy
 from tests.helpers.waiting import until
 
@@ -35,11 +35,12 @@ BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 EVENT = re.compile(r"[A-Z]\w+\(.*\)")  # A comment such as `Reset(start=…)` shows a repr.
 # tests/manual/test_tutorial.py runs the tutorial, tests/manual/test_groups.py the page on groups,
 # tests/ops/cli/test_tour.py the README, and tests/ops/node/test_guide.py the gRPC client. Generated pages show
-# signatures.
+# signatures, and the tour of the source shows excerpts.
 PAGES = [
     page
-    for page in sorted(DOCS.glob("*.md"))
+    for page in sorted(DOCS.rglob("*.md"))
     if page.name not in ("tutorial.md", "groups.md", "grpc.md")
+    and page.parent.name != "tour"
     and BLOCK.search(text := page.read_text())
     and "<!-- Generated" not in text
 ]
@@ -73,7 +74,7 @@ def run(page: Path, text: str, names: dict[str, Any]) -> None:
 
 
 def check_durable_watch(follow, writer, path):
-    """The copy of docs/watches.md resumes without a listing, and a listing removes the keys that are gone."""
+    """The manual's durable copy resumes without a listing, and a listing removes the keys that are gone."""
 
     def catch_up():
         """Run `follow` until the copy is current, and return its number of resets."""
@@ -148,7 +149,7 @@ def test_a_wrong_comment_is_noticed(comment: str) -> None:
 
 @pytest.mark.processes
 def test_the_grpc_calls_return_what_the_docs_show(shardkv_cluster: ThrowawayCluster) -> None:
-    calls = GRPCURL.findall((DOCS / "grpc.md").read_text())
+    calls = GRPCURL.findall(page_named("grpc.md").read_text())
     assert len(calls) == 2
     methods = kv_pb2.DESCRIPTOR.services_by_name["KV"].methods_by_name
     with grpc.insecure_channel(shardkv_cluster.cluster().addresses("group", 1)[0]) as channel:

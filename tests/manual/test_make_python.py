@@ -73,7 +73,7 @@ def test_without_one_make_names_the_versions_and_creates_nothing(tmp_path, pytho
 def test_make_advises_the_commands_of_the_manual_for_getting_a_python(tmp_path, arguments):
     lines = make(tmp_path, {"python3": 15}, *arguments).splitlines()
     create, run = (line.strip() for line in lines if line.startswith("  "))
-    assert f"```text\n{create}\n{run}\n```" in (ROOT / "docs/install.md").read_text()
+    assert f"```text\n{create}\n{run}\n```" in (ROOT / "docs/guide/install.md").read_text()
 
 
 @pytest.mark.parametrize(("minor", "left"), [(15, {"pip"}), (14, {"pip", "python", "python3", "python3.14"})])

@@ -1,4 +1,4 @@
-"""A local cluster recovers from a lost majority by the steps of docs/failures.md."""
+"""A local cluster recovers from a lost majority by the steps of docs/operations/disaster-recovery.md."""
 
 import re
 import shlex
@@ -19,7 +19,7 @@ REJOIN = re.compile(r"^  (.+ --join (\S+) .+)\n  (shardkv admin member add .+)\n
 @pytest.mark.timeout(240)
 def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
     procedure, log = Procedure(HEADING), tmp_path / "up.log"
-    blocks = [each for each in shell_blocks("docs/failures.md") if each.heading == HEADING]
+    blocks = [each for each in shell_blocks("docs/operations/disaster-recovery.md") if each.heading == HEADING]
     recover, rebuild_map, add = blocks
 
     def command(step):

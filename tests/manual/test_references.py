@@ -16,13 +16,13 @@ from docs.reference.metrics import Metric, declared_metrics
 from shardkv.access.audit import BURST, AuditLog
 from shardkv.wire.security.auth import Origin
 from shardkv_addons.http.metrics import ProxyMetrics
-from tests.check.sources import sources
+from tests.check.sources import page_named, sources
 
 ROOT = Path(__file__).parents[2]
 
 
 def page(name: str) -> str:
-    return (ROOT / f"docs/{name}-reference.md").read_text()
+    return page_named(f"{name}-reference.md").read_text()
 
 
 # ---- Metrics

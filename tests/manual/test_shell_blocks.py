@@ -12,7 +12,7 @@ import pytest
 from tests.check.shell_blocks import Block, missing_lines, open_shell, shell_blocks
 from tests.check.sources import ROOT
 
-PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 THREE_MACHINES = "tests/cluster/test_three_machines.py runs it in network namespaces."
 GUIDE = "tests/ops/node/test_guide.py runs it in network namespaces."
 # The blocks that do not run here: a pattern for the page, one for the block's heading or text, and the reason.
@@ -20,42 +20,72 @@ NOT_RUN = [
     ("README.md", "", "tests/ops/cli/test_tour.py runs the tour."),
     ("docs/tutorial.md", "", "tests/manual/test_tutorial.py runs it, together with its Python blocks."),
     ("docs/groups.md", "", "tests/manual/test_groups.py runs it, and compares the numbers in its output too."),
-    ("docs/by-hand.md", r"^\d\. |^A disk is lost|^A majority is lost|^All controllers lost", THREE_MACHINES),
-    ("docs/containers.md", "", "`make containers` and tests/containers/test_compose.py run it."),
-    ("docs/deploy.md", "^Run proxies", "It installs services. tests/manual/test_deploy.py checks their files."),
-    ("docs/deploy.md", "^(?!One machine|Run proxies)", GUIDE),
-    ("docs/backups.md", "^Schedule backups|^Restore drill", GUIDE),
-    ("docs/failures.md", "^All controllers lost|^Rebuild the map|^The whole cluster is lost", GUIDE),
-    ("docs/failures.md", "^A disk is lost", "tests/ops/node/test_failures.py runs it."),
-    ("docs/failures.md", "^Recover nodes", "tests/ops/node/test_lost_majority.py runs it."),
-    ("docs/failures.md", "^Recover a local cluster", "tests/manual/test_recovery.py runs it."),
-    ("docs/failures.md", "^All addresses have changed", "tests/ops/node/test_renumbering.py runs it."),
-    ("docs/failures.md", "^The name server|^Shut everything down", "tests/ops/node/test_renewal.py runs it."),
-    ("docs/failures.md", "^Corrupt files", "tests/cluster/test_corruption.py runs it."),
-    ("docs/security.md", "^Renew", GUIDE),
-    ("docs/security.md", "^Automate the renewal", "tests/ops/node/test_renewal_timer.py runs it."),
     (
-        "docs/security.md",
+        "docs/operations/by-hand.md",
+        r"^\d\. |^A disk is lost|^A majority is lost|^All controllers lost",
+        THREE_MACHINES,
+    ),
+    ("docs/operations/containers.md", "", "`make containers` and tests/containers/test_compose.py run it."),
+    (
+        "docs/operations/deploy.md",
+        "^Run proxies",
+        "It installs services. tests/manual/test_deploy.py checks their files.",
+    ),
+    ("docs/operations/deploy.md", "^(?!One machine|Run proxies)", GUIDE),
+    ("docs/addons/backups.md", "^Schedule backups|^Restore drill", GUIDE),
+    (
+        "docs/operations/disaster-recovery.md",
+        "^All controllers lost|^Rebuild the map|^The whole cluster is lost",
+        GUIDE,
+    ),
+    ("docs/operations/failures.md", "^A disk is lost", "tests/ops/node/test_failures.py runs it."),
+    ("docs/operations/disaster-recovery.md", "^Recover nodes", "tests/ops/node/test_lost_majority.py runs it."),
+    (
+        "docs/operations/disaster-recovery.md",
+        "^Recover a local cluster",
+        "tests/manual/test_recovery.py runs it.",
+    ),
+    (
+        "docs/operations/failures.md",
+        "^All addresses have changed",
+        "tests/ops/node/test_renumbering.py runs it.",
+    ),
+    (
+        "docs/operations/failures.md",
+        "^The name server|^Shut everything down",
+        "tests/ops/node/test_renewal.py runs it.",
+    ),
+    ("docs/operations/failures.md", "^Corrupt files", "tests/cluster/test_corruption.py runs it."),
+    ("docs/operations/security.md", "^Renew", GUIDE),
+    ("docs/operations/security.md", "^Automate the renewal", "tests/ops/node/test_renewal_timer.py runs it."),
+    (
+        "docs/operations/security.md",
         "^Your own CA",
         "tests/ops/cli/access/test_own_ca.py runs it, and starts a cluster with its files.",
     ),
-    ("docs/upgrading.md", "^How to upgrade", GUIDE),
+    ("docs/operations/upgrading.md", "^How to upgrade", GUIDE),
     (
-        "docs/monitoring.md",
+        "docs/addons/tracing.md",
         "opentelemetry-instrument",
         "tests/addons/otel/test_real_cluster.py uses that launcher.",
     ),
-    ("docs/install.md", "", "It installs packages."),
+    ("docs/guide/install.md", "", "It installs packages."),
     (".*", r"(?m)^make ", "The make targets install packages, and run this test suite or benchmarks."),
-    ("docs/grpc.md", "grpcurl|npm |pip |protoc", "It needs tools that are not dependencies of the tests."),
-    ("docs/benchmarking.md", "", "tests/manual/test_benchmarking.py runs it with short loads."),
+    (
+        "docs/guide/grpc.md",
+        "grpcurl|npm |pip |protoc",
+        "It needs tools that are not dependencies of the tests.",
+    ),
+    ("docs/addons/benchmarking.md", "", "tests/manual/test_benchmarking.py runs it with short loads."),
 ]
 
 
 def adapted_drill() -> str:
-    """The restore drill, with the replacements that docs/failures.md asks for to export an earlier time."""
-    (drill,) = (block.text for block in shell_blocks("docs/backups.md") if block.heading == "Restore drill")
-    page = " ".join((ROOT / "docs/failures.md").read_text().split())
+    """The restore drill, with the replacements that the manual asks for to export an earlier time."""
+    (drill,) = (
+        block.text for block in shell_blocks("docs/addons/backups.md") if block.heading == "Restore drill"
+    )
+    page = " ".join((ROOT / "docs/operations/disaster-recovery.md").read_text().split())
     for old, new in re.findall(r"[Rr]eplace `([^`]+)` with `([^`]+)`", page):
         drill = drill.replace(old, new)
     return drill.replace("/var/lib/shardkv-backups", '"$PWD/backups"')
@@ -63,27 +93,30 @@ def adapted_drill() -> str:
 
 # The situations that a page describes in words. Each runs before the first block under its heading.
 SITUATIONS = {
-    ("docs/failures.md", "A group lost all of its disks"): """
+    ("docs/operations/disaster-recovery.md", "A group lost all of its disks"): """
         shardkv put A stale && shardkv put orders/1 stale && shardkv put orders/2 kept
         shardkv backup key backup.key && shardkv backup create ./backups --key-file backup.key
         shardkv put A lost && before=$(date -u +%FT%T.%NZ)
         shardkv backup archive ./backups --key-file backup.key --once
         kill -9 $(jq '.processes[] | select(.gid == 1) | .pid' data/cluster.json)
     """,
-    ("docs/failures.md", "Restore the time before an incident"): """
+    ("docs/operations/disaster-recovery.md", "Restore the time before an incident"): """
         shardkv backup create ./backups --key-file backup.key
     """,
-    ("docs/failures.md", "Keys were deleted by mistake"): f"""
+    ("docs/operations/disaster-recovery.md", "Keys were deleted by mistake"): f"""
         {adapted_drill()}
         shardkv backup create ./backups --key-file backup.key && shardkv put orders/1 deleted
         before=$(date -u +%FT%T.%NZ) && shardkv delete orders/1
         shardkv backup archive ./backups --key-file backup.key --once
     """,
-    ("docs/security.md", "Users"): "shardkv admin user add root --role admin && shardkv admin access enable",
+    (
+        "docs/operations/security.md",
+        "Users",
+    ): "shardkv admin user add root --role admin && shardkv admin access enable",
 }
 # What must hold after all blocks of a page, and after the steps that it then describes in words.
 OUTCOMES = {
-    "docs/failures.md": """
+    "docs/operations/disaster-recovery.md": """
         shardkv backup put-back ./backups --key-file backup.key --prefix orders/ --at "$before"
         [ "$(shardkv get A) $(shardkv get orders/1)" = "lost deleted" ]
         [ "$(jq -j .value earlier.jsonl)" = loststalekept ]

@@ -32,7 +32,7 @@ exec 3>&1 >/dev/null
 LOOP = re.compile(r"\b(for|until|while) .*; do\b")
 # A loop is part of a subshell or a function, which a failure can leave.
 ENCLOSED = re.compile(r"^\(.*?(?:done[^\n]*|^)\)$|^(\w+)\(\) \{[^}\n]*\n.*?^\}$", re.MULTILINE | re.DOTALL)
-PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 
 
 def run(script, directory, failing=""):
@@ -70,7 +70,7 @@ def test_a_renewal_goes_on_after_a_host_that_fails_or_hangs_and_names_it(program
         fault = f'[[ "$*" != *root@10.0.0.1* ]] || {failure}' if name == program else ""
         (tmp_path / name).write_text(f'#!/bin/bash\n{fault}\necho {name} "$@"\n')
         (tmp_path / name).chmod(0o700)
-    (block,) = (each.text for each in shell_blocks("docs/security.md") if each.heading == "Renew")
+    (block,) = (each.text for each in shell_blocks("docs/operations/security.md") if each.heading == "Renew")
     script = "sleep() { :; }\n" + block.replace("--foreground 60", "--foreground 2")
     environment = {"PATH": f"{tmp_path}:{os.defpath}"}
     done = subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, timeout=15)

@@ -14,7 +14,7 @@ from docs.excerpts import BadExcerpt, fill_excerpts
 from tests.check.sources import ROOT
 from tests.scenarios.__main__ import BY_NAME
 
-TOUR = ROOT / "docs/tour"
+TOUR = ROOT / "docs/internals/tour"
 CHAPTERS = sorted(TOUR.glob("[0-9]*.md"))
 PLANTING = re.compile(
     r"""

@@ -219,9 +219,9 @@ FOR = {
     "fast": """
         python -c "import shardkv, sys, uvloop; shardkv.ShardClerk(sys.argv[1:]).put('a', 'b')" $HERE
     """,
-    # This is the example of docs/celery.md, with a real worker.
+    # This is the example of docs/addons/celery.md, with a real worker.
     "celery": r"""
-        sed -n '/^from celery import/,/return/p' $DOCS/celery.md | sed "s/127.0.0.1:7400/$HERE/" > shop.py
+        sed -n '/^from celery import/,/return/p' $ADDONS/celery.md | sed "s/127.0.0.1:7400/$HERE/" > shop.py
         python -m celery -A shop worker -c1 --without-mingle &
         trap "kill $!; wait" EXIT
         python -c "import shop; assert shop.add.delay(1, 2).get(timeout=60) == 3"
@@ -292,7 +292,7 @@ def test_an_extra_alone_does_what_it_is_for(
                     (there / cache).symlink_to(package.locate_file(cache))
     bare = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
     bare["PATH"] = f"{tmp_path}/env/bin:{bare['PATH']}"
-    bare |= {"HERE": shardkv_cluster.controllers[0], "DOCS": str(ROOT / "docs")}
+    bare |= {"HERE": shardkv_cluster.controllers[0], "ADDONS": str(ROOT / "docs/addons")}
     port = free_port_base(2)
     bare |= {"WEB": str(port), "HTTP": str(port + 1)}
     pip = [sys.executable, "-m", "pip", "--python", tmp_path / "env", "--disable-pip-version-check"]

@@ -1,4 +1,4 @@
-"""Finds and runs the scenario scripts. `docs/tour/README.md` explains how to read them."""
+"""Finds and runs the scenario scripts. `docs/internals/tour/README.md` explains how to read them."""
 
 import inspect
 from pathlib import Path

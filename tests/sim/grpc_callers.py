@@ -1,4 +1,4 @@
-"""gRPC callers that retry as docs/grpc.md advises, and a checker of what they may conclude from their errors.
+"""gRPC callers that retry as docs/guide/grpc.md advises, and a checker of what their errors prove.
 
 Each write appends a unique token to its keys, so the final values show how often it was applied. The callers
 run in simulated clusters (`python -m tests.sim.grpc_callers --seeds 100`), and in `make chaos`.

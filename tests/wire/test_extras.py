@@ -25,7 +25,7 @@ BARE_INSTALL = re.compile(
 def test_the_advice_is_the_command_of_the_manual(is_posix, python, extra, quote, monkeypatch) -> None:
     monkeypatch.setattr(extras, "IS_POSIX", is_posix)
     monkeypatch.setattr(sys, "executable", python)
-    manual = (ROOT / "docs/install.md").read_text()
+    manual = (ROOT / "docs/guide/install.md").read_text()
     form = r"run (.*) in a checkout of shardkv\. For a wheel, write (.*) instead"
     command, wheel = re.fullmatch(form, install_advice(extra)).groups()
     assert command.replace(f'"{python}"', python) in re.split("[`\n]", manual)
@@ -39,7 +39,7 @@ def test_an_extra_that_cannot_be_installed_is_not_advised(extra, minor, monkeypa
         patch.setattr(sys, "version_info", (3, minor, 0))
         advice = install_advice(extra)
     needs_other_python = minor == 15 and extra in ("server", "web", "backup")
-    assert ("Python 3.14" in advice and "docs/install.md" in advice) == needs_other_python
+    assert ("Python 3.14" in advice and "docs/guide/install.md" in advice) == needs_other_python
     assert ("pip install" in advice) != needs_other_python
 
 

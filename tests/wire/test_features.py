@@ -10,7 +10,7 @@ from tests.check.sources import ROOT
 
 
 def test_the_manual_lists_each_level_above_the_minimum_level_with_its_release():
-    section = (ROOT / "docs/formats.md").read_text().partition("## Levels")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/internals/formats.md").read_text().partition("## Levels")[2].partition("\n## ")[0]
     rows = re.findall(r"(?m)^\| groups: (\d+) \| (\d+\.\d+) \|", section)
     documented = [(int(level), release) for level, release in rows]
     assert documented == sorted({(each.level, each.release) for each in Feature if each.level > MIN_LEVEL})

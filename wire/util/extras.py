@@ -18,14 +18,14 @@ _FIRST_UNSUPPORTED_PYTHON = (3, 15)
 
 
 def install_advice(extra: str) -> str:
-    """Return a clause with the command of docs/install.md that installs an extra for this interpreter.
+    """Return a clause with the command of docs/guide/install.md that installs an extra for this interpreter.
 
     It never names the bare package: shardkv has no release on PyPI, so that could be somebody else's code.
     """
     if extra in _SERVER_EXTRAS and sys.version_info >= _FIRST_UNSUPPORTED_PYTHON:
         return (
             f"install the extra [{extra}] on Python 3.14, because RocksDB's binding has no wheel for "
-            "later versions. docs/install.md shows how to get such a Python"
+            "later versions. docs/guide/install.md shows how to get such a Python"
         )
     command = f"{_quoted(sys.executable)} -m pip install {_quoted(f'.[{extra}]')}"
     wheel = _quoted(f"PATH.whl[{extra}]")

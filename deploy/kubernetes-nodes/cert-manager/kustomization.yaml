@@ -1,4 +1,4 @@
-# Makes the pods use certificates from cert-manager. docs/containers.md says how to turn this on.
+# Makes the pods use certificates from cert-manager. docs/operations/containers.md says how to turn this on.
 #
 # The CA file still comes from your own Secrets. The ca.crt that cert-manager writes may be your company's root,
 # whose other CAs could then issue admins. It also cannot hold two CAs while one replaces the other.

@@ -30,7 +30,9 @@ from shardkv_addons.resp.work import (
 Work = TransactionalWork | RangeWork
 # A script takes its keys, its arguments and the prefix of the database.
 Script = Callable[[list[bytes], list[bytes], bytes], Work]
-UNKNOWN_SCRIPT = "ERR unknown script: shardkv runs no Lua, only the scripts of the packages in docs/redis.md"
+UNKNOWN_SCRIPT = (
+    "ERR unknown script: shardkv runs no Lua, only the scripts of the packages in docs/addons/redis.md"
+)
 MAX_LOADED = 1024  # The limit on cached scripts. Any number of texts can have the same digest.
 
 

@@ -7,7 +7,7 @@ from shardkv.wire.util.text import format_mib
 from shardkv_addons.resp.parser import MAX_COMMAND_BYTES, TOO_LARGE
 from shardkv_addons.resp.replies import CommandError
 
-DOCS_PAGE = "docs/redis.md"
+DOCS_PAGE = "docs/addons/redis.md"
 _OTHER_TYPES = """
     HDEL HEXISTS HEXPIRE HGET HGETALL HGETDEL HGETEX HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET HMSET HRANDFIELD
     HSCAN HSET HSETEX HSETNX HSTRLEN HTTL HVALS BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE

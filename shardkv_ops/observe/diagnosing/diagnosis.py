@@ -264,8 +264,8 @@ def _restarted_minority_problem(survivors: list[str], silent: list[str]) -> Prob
     """The survivors send no statuses, so nothing tells this from an ordinary start, or compares their logs."""
     text = (
         f"the controller has no majority: no reply came from {', '.join(silent)}, and a restarted controller "
-        "cannot check logins without one. Start the missing controllers on their old data. If that is "
-        f'impossible, see "A majority is lost" in docs/by-hand.md, with {survivors[0]} as the survivor'
+        "cannot check logins without one. Start the missing controllers on their old data. If you cannot, "
+        f'see "A majority is lost" in docs/operations/by-hand.md, with {survivors[0]} as the survivor'
     )
     if len(survivors) > 1:
         text += ". The survivors' logs cannot be compared, so another of them may have newer changes"

@@ -10,7 +10,8 @@ Two ratios show how well small calls are batched, and higher ones mean less CPU 
 The HTTP server runs on the event loop, with the same admission control as other listeners. The loop owns the
 state, so it gathers the values, and a thread renders them.
 
-docs/metrics-reference.md is generated from this file, so each name, help text and label must be a literal.
+docs/operations/metrics-reference.md is generated from this file, so each name, help text and label must be a
+literal.
 """
 
 import asyncio

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from shardkv.wire.status import Damage, Members, ReplicaStatus, Statuses, reachable
 from shardkv_ops.observe.symptoms.phrases import Phrase
 
-MANUAL = '"Corrupt files" in docs/failures.md'
+MANUAL = '"Corrupt files" in docs/operations/failures.md'
 
 
 def survivor_rank(status: ReplicaStatus) -> tuple[bool, tuple[int, int]]:

@@ -60,7 +60,9 @@ LOST_DISK_ADVICE = (
     "Treat this like a lost disk: move the directory away, start the replica again with the same command, "
     "and add it again with `shardkv admin member replace`"
 )
-RENUMBERING_ADVICE = 'If the whole cluster was renumbered, see "All addresses have changed" in docs/failures.md'
+RENUMBERING_ADVICE = (
+    'If the whole cluster was renumbered, see "All addresses have changed" in docs/operations/failures.md'
+)
 
 
 class CannotStart(ErrorWithKind, kind="CannotStart"):

@@ -518,7 +518,7 @@ def test_an_upgrade_from_0_1_that_cannot_fit_adds_no_users(tmp_path):
 
 
 def test_put_back_fills_several_groups_if_the_shards_are_spread_first(tmp_path):
-    """These are the steps of "Large loads" in docs/load-dump.md."""
+    """These are the steps of "Large loads" in docs/addons/load-dump.md."""
 
     async def fill_and_back_up(world):
         await asyncio.gather(*map(world.clerk().put, *zip(*PAIRS, strict=True)))

@@ -2,8 +2,8 @@
 
 No task is lost, and healthy tasks wait about as long as on Redis.
 
-The exceptions are limits that `docs/celery.md` names. A row's first pool runs in the slow tier if the row says
-so. `make celery-faults` runs all cases.
+The exceptions are limits that `docs/addons/celery.md` names. A row's first pool runs in the slow tier if the
+row says so. `make celery-faults` runs all cases.
 """
 
 import time
@@ -120,7 +120,7 @@ def test_no_task_fares_worse_than_on_redis(row, pool, cluster, tmp_path):
 
 
 def test_the_manual_names_each_limit():
-    manual = " ".join((ROOT / "docs/celery.md").read_text().split())
+    manual = " ".join((ROOT / "docs/addons/celery.md").read_text().split())
     assert [row.limit for row in TABLE if row.limit not in manual] == []
 
 

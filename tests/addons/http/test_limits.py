@@ -1,4 +1,4 @@
-"""The sections "Limits" and "Run the proxy" of docs/http.md, and a proxy whose cluster is down."""
+"""The sections "Limits" and "Run the proxy" of docs/addons/http.md, and a proxy whose cluster is down."""
 
 import gc
 import json

@@ -216,7 +216,9 @@ def test_an_application_exports_spans_under_its_requests_without_any_code(
 
 
 def test_the_launcher_prints_a_span_with_the_command_of_the_manual(shardkv_cluster, tmp_path):
-    (block,) = (each for each in shell_blocks("docs/monitoring.md") if "opentelemetry-instrument" in each.text)
+    (block,) = (
+        each for each in shell_blocks("docs/addons/tracing.md") if "opentelemetry-instrument" in each.text
+    )
     command = block.text.splitlines()[0]
     program = f"import shardkv\nwith shardkv.ShardClerk({shardkv_cluster.controllers}) as clerk: clerk.get('k')"
     (tmp_path / "app.py").write_text(program)

@@ -217,7 +217,7 @@ def test_an_outage_opens_the_metrics_to_nobody(site):
 
 @pytest.mark.skipif(not shutil.which("nginx"), reason="it needs `nginx`")
 def test_the_nginx_block_of_the_manual_skips_a_dead_proxy_and_keeps_its_connection(site, tmp_path):
-    (block,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/http.md").read_text(), re.S)
+    (block,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/addons/http.md").read_text(), re.S)
     with running(site, "http") as proxy:
         port = free_port_base(2)
         for example, local in (("443", port), ("10.0.0.11:7480", port + 1), ("10.0.0.12:7480", proxy.port)):

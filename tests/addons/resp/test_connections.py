@@ -26,7 +26,7 @@ from tests.sim.world import in_world
 
 
 def test_the_manual_lists_exactly_the_commands_of_the_table():
-    page = (ROOT / "docs/redis.md").read_text()
+    page = (ROOT / "docs/addons/redis.md").read_text()
     section = page.partition("## Commands")[2].partition("\n## ")[0]
     listed = re.findall(r"`([A-Z]+)`", "".join(line for line in section.splitlines() if line.startswith("|")))
     assert sorted(listed) == sorted(name.decode() for name in [*COMMANDS, *SESSION_COMMANDS])

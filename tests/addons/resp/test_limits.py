@@ -1,4 +1,4 @@
-"""The sizes that docs/redis.md promises, and the bounds on the proxy's memory."""
+"""The sizes that docs/addons/redis.md promises, and the bounds on the proxy's memory."""
 
 from concurrent.futures import ThreadPoolExecutor
 

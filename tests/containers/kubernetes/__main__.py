@@ -1,4 +1,4 @@
-"""Starts an empty Kubernetes cluster in which to follow docs/containers.md, and opens a shell in it.
+"""Starts an empty Kubernetes cluster in which to follow docs/operations/containers.md, and opens a shell in it.
 
 Leaving the shell deletes the cluster. The command needs root.
 """

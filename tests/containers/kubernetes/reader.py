@@ -1,4 +1,4 @@
-"""A reader of docs/containers.md, who types its blocks into a shell of the sandbox, and their application."""
+"""A reader of docs/operations/containers.md, who types its blocks into the sandbox, and their application."""
 
 import json
 import os
@@ -23,7 +23,7 @@ PATIENCE_SECONDS = 400  # The timeout of each command and each wait. It includes
 
 def blocks(heading):
     """The page's shell blocks under this heading."""
-    return [block.text for block in shell_blocks("docs/containers.md") if block.heading == heading]
+    return [block.text for block in shell_blocks("docs/operations/containers.md") if block.heading == heading]
 
 
 class Reader:

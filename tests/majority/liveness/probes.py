@@ -92,7 +92,7 @@ async def transact(clerk, key, other_key) -> None:
 
 
 async def with_retries(front_end: FrontEnd, method: str, request):
-    """Call under the retry policy of docs/grpc.md, but always at the same replica."""
+    """Call under the retry policy of docs/guide/grpc.md, but always at the same replica."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + DEFAULT_TIMEOUT_SECONDS
     for attempts in range(MAX_ATTEMPTS - 1):

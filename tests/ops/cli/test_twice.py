@@ -201,7 +201,7 @@ def test_every_command_has_a_row_or_needs_none():
 
 
 def test_the_manual_names_each_option():
-    lines = (ROOT / "docs/commands.md").read_text().splitlines()
+    lines = (ROOT / "docs/guide/commands.md").read_text().splitlines()
     for row in BY_HAND + NODES:
         for option in row.options:
             assert any(f"`{name_of(row.line)}" in line and f"`{option}`" in line for line in lines), row

@@ -1,4 +1,4 @@
-"""A cluster of real nodes for failure drills, installed as docs/deploy.md says, and watched by Prometheus.
+"""A cluster of real nodes for failure drills, installed as the manual says, and watched by Prometheus.
 
 Each machine has its own network, mount and PID namespaces. So it has its own address, /etc and disk at
 /var/lib/shardkv, printed advice runs on it verbatim, and its processes and mounts end with the test.

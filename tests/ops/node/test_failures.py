@@ -112,7 +112,7 @@ def recover(operator):
     operator.follow()
     assert len(operator.outputs("shardkv recover")) == 1, "one command recovers both replicas"
     (ran,) = [command for command, _ in operator.history if "shardkv recover" in command]
-    shown = steps("Recover nodes")[0].strip()
+    shown = steps("Recover nodes", "disaster-recovery")[0].strip()
     assert re.sub(r"\d+", "N", ran) == re.sub(r"\d+", "N", shown)
 
 

@@ -38,8 +38,8 @@ console.log = (value) => {
 
 
 def python_client():
-    """A script that generates the stub and runs the client of docs/grpc.md, beside the certificates."""
-    page = (ROOT / "docs/grpc.md").read_text().partition("## Load balancers")[0]
+    """A script that generates the stub and runs the client of docs/guide/grpc.md, beside the certificates."""
+    page = (ROOT / "docs/guide/grpc.md").read_text().partition("## Load balancers")[0]
     stub, program = re.findall(r"^```(?:text|python)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     python = f'python() {{ {shlex.quote(sys.executable)} "$@"; }}'
     return f"{python}\ncd pki\n{stub}python -c {shlex.quote(program)}"
@@ -138,7 +138,11 @@ def test_the_guide_leads_to_a_cluster_that_grows_shrinks_and_repairs_itself(tmp_
         wait_for_writes()
         machines.type(3, "systemctl restart shardkv-node")
         machines.publish(2, 3, 4)
-        admin("".join(blocks("All controllers lost|Rebuild the map", "failures")).replace(".0.1/", ".0.3/"))
+        admin(
+            "".join(blocks("All controllers lost|Rebuild the map", "disaster-recovery")).replace(
+                ".0.1/", ".0.3/"
+            )
+        )
         wait_until_settled(2, 3, 4)
         assert [machines.directories(host, "group-*") for host in (2, 3, 4)] == groups
 
@@ -272,7 +276,7 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         assert re.search(rf"(?m)^visits\s+{visits}$", shown) and "stopped 2 processes" in shown, shown
         assert "restored 2 users and 0 quotas; access control is on" in shown, shown
         assert not (machines.homes[ADMIN] / "drill").exists()
-        restore, enable_users = blocks("The whole cluster is lost", "failures")
+        restore, enable_users = blocks("The whole cluster is lost", "disaster-recovery")
         shown = admin(restore)
         assert "restored 1 user" in shown and "restored 4 revocations" in shown, shown
         assert "is disabled since a restore" in admin(f"! {as_app} shardkv get visits")

@@ -1,4 +1,4 @@
-"""After the loss of a majority, docs/failures.md brings back every archived key, with the schedule running."""
+"""After the loss of a majority, the manual's steps bring back every archived key, with the schedule running."""
 
 import json
 import sys
@@ -15,8 +15,8 @@ from tests.ops.node.manual import steps
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 
 STORE = "/var/lib/shardkv-backups --key-file backup.key"
-RECOVER, CERTIFY, INSTALL, RETIRE, PUT_BACK, FINISH = steps("Recover nodes")
-(REBUILD_MAP,) = steps("Rebuild the map")
+RECOVER, CERTIFY, INSTALL, RETIRE, PUT_BACK, FINISH = steps("Recover nodes", "disaster-recovery")
+(REBUILD_MAP,) = steps("Rebuild the map", "disaster-recovery")
 
 
 class Operator:

@@ -107,7 +107,7 @@ def test_the_probes_pass_while_the_shared_files_are_unusable_and_fail_for_a_froz
 
 def documented_haproxy(nodes, listening, terminates_tls):
     """The example of the page, with this cluster's addresses. With `terminates_tls`, it follows the text."""
-    section = (ROOT / "docs/grpc.md").read_text().partition("## Load balancers")[2]
+    section = (ROOT / "docs/guide/grpc.md").read_text().partition("## Load balancers")[2]
     example = re.search(r"```text\n(.*?)```", section, re.DOTALL)[1]
     bind = server = ""
     if terminates_tls:

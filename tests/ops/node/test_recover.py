@@ -129,7 +129,7 @@ def test_recover_works_beside_a_node_and_survives_interruptions(tmp_path, monkey
         until(lambda: nodes.run("admin rebuild-map --yes").exit_code == 0)
         assert nodes.run("get key").stdout == "kept"
 
-        # docs/failures.md puts back `rocks/` in this way.
+        # docs/operations/failures.md puts back `rocks/` in this way.
         (replaced,) = (pid for pid in nodes.replicas(0) if psutil.Process(pid).cwd() == str(group))
         subprocess.run(["flock", group, "flock", group / ".lock", "true"], check=True, timeout=60)
         until(lambda: len(nodes.replicas(0) - {replaced}) == 2)

@@ -1,7 +1,7 @@
-"""Follows docs/security.md through a renewal, a revocation and a new CA, while all kinds of clients run.
+"""Follows docs/operations/security.md through a renewal, a revocation and a new CA, beside various clients.
 
-The same cluster then goes through the procedures of docs/failures.md for a DNS outage, a planned shutdown and
-expired certificates.
+The same cluster then goes through the procedures of docs/operations/failures.md for a DNS outage, a planned
+shutdown and expired certificates.
 """
 
 import json
@@ -47,7 +47,7 @@ def python(script):
 
 
 class Cluster:
-    """The three nodes and the archiver of docs/deploy.md, and clients on the admin machine."""
+    """The three nodes and the archiver of docs/operations/deploy.md, and clients on the admin machine."""
 
     def __init__(self, hosts, directory, stack):
         self.machines, self._stack, self.nodes = Machines(hosts, directory), stack, hosts.addresses[:3]
@@ -173,7 +173,7 @@ def shut_down_until_all_certificates_have_expired(cluster):
 
 
 def test_no_client_fails_or_restarts_during_a_renewal_a_revocation_and_the_replacement_of_the_ca(tmp_path):
-    page = (ROOT / "docs/security.md").read_text()
+    page = (ROOT / "docs/operations/security.md").read_text()
     steps = page.partition("### Replace the CA")[2].partition("\n## ")[0]
     join_cas, trust_both, use_new, drop_old = re.findall(r"[Rr]un\s+`(.*?)`", steps)
     revoke_node = re.search(r"`(shardkv admin revoke pki --node \S+)`", page)[1]
@@ -236,7 +236,9 @@ def test_no_client_fails_or_restarts_during_a_renewal_a_revocation_and_the_repla
         assert not re.search("failed|cannot archive|misses", cluster.text("node.log"))
 
         # The nodes' connections to each other are older than the new CA. Changing an option restarts a node.
-        (change,) = re.findall(r"`(shardkv node .* --join) ADDRESSES`", (ROOT / "docs/deploy.md").read_text())
+        (change,) = re.findall(
+            r"`(shardkv node .* --join) ADDRESSES`", (ROOT / "docs/operations/deploy.md").read_text()
+        )
         config = cluster.machines.homes[0] / "etc/shardkv/node.toml"
         before = tomllib.loads(config.read_text())
         cluster.machines.type(0, f"{change} 10.0.0.2:7400")

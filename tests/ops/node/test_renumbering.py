@@ -1,4 +1,4 @@
-"""Follows the procedure of docs/failures.md for a renumbered network, on the cluster of docs/deploy.md."""
+"""Follows the procedure of docs/operations/failures.md for a renumbered network, on three real nodes."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor

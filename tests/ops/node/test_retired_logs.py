@@ -206,5 +206,5 @@ def test_thinning_recognizes_the_lines_of_a_real_log(tmp_path):
 
 
 def test_the_manual_states_the_size_limit_of_retired_logs():
-    manual = (ROOT / "docs/security.md").read_text()
+    manual = (ROOT / "docs/operations/security.md").read_text()
     assert f"up to {retired_logs.MAX_RETIRED_BYTES >> 20} MiB" in manual

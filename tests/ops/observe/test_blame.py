@@ -35,7 +35,7 @@ def test_restarted_controllers_without_a_majority_lead_to_the_manual(states):
     problem = diagnose_controllers(controllers(*states.split()))
     assert problem.kind is ProblemKind.NO_MAJORITY
     assert "no majority" in problem and LOGIN_ADVICE not in problem
-    assert "docs/by-hand.md, with c0:1 as the survivor" in problem
+    assert "docs/operations/by-hand.md, with c0:1 as the survivor" in problem
     assert "shardkv recover" not in problem, "an ordinary start looks the same"
 
 

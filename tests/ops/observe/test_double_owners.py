@@ -135,7 +135,7 @@ def test_a_recovering_shard_is_neither_served_nor_moving():
 @pytest.mark.costly
 def test_the_copy_of_a_group_that_left_long_ago_is_reported_and_can_be_saved(monkeypatch):
     monkeypatch.setattr(server, "OPTIONS", replace(server.OPTIONS, recently_departed_ms=0))
-    procedure = Procedure("Two groups serve the same keys", "docs/failures.md")
+    procedure = Procedure("Two groups serve the same keys", "docs/operations/disaster-recovery.md")
 
     @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3, compact_bytes=1 << 26)
     async def run(world):

@@ -14,7 +14,7 @@ from shardkv.shardctrler.shard_map import NO_GROUP, Change, Gid, Merge, Move, Sp
 PREFIX = b"user/"
 HASH_BYTES = 6
 HASHES = 1 << 8 * HASH_BYTES
-# These rates are in bytes per second. docs/performance.md has the measured rates of real moves.
+# These rates are in bytes per second. docs/guide/performance.md has the measured rates of real moves.
 WRITE_RATE = 10e6  # A saturated group stores this much.
 MOVE_RATE = 6e6  # This limits one migration.
 GROUP_MOVE_RATE = 17e6  # This limits all migrations into a group together, and all out of it.

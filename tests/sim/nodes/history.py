@@ -196,7 +196,7 @@ class History:
         return self.world.mount(node, volume)
 
     def _extend_join(self, node):
-        """Follow "A disk is lost" in docs/failures.md, if no other --join node is left for an empty node."""
+        """Follow "A disk is lost" in the manual, if no other --join node is left for an empty node."""
         world = self.world
         others = [each for each in world.nodes if each is not node and not each.is_gone]
         callable_addresses = [each.address for each in others if each.ports[0] not in each.closed_ports]

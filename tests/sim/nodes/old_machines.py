@@ -42,7 +42,7 @@ class Lag(NamedTuple):
 
 
 async def lose_and_recover(world: NodeWorld, lost, lag_seconds: float = 0.0) -> Lag:
-    """Cut the power `lag_seconds` after the survivors have stopped, and follow docs/failures.md.
+    """Cut the power `lag_seconds` after the survivors have stopped, and recover as the manual says.
 
     They stop at a moment when they have all writes, so that it is known which ones they lack.
     """

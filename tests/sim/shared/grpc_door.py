@@ -1,4 +1,4 @@
-"""The calls of the service `KV`, from a caller that repeats its writes as docs/grpc.md advises."""
+"""The calls of the service `KV`, from a caller that repeats its writes as docs/guide/grpc.md advises."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence

@@ -15,7 +15,7 @@ from shardkv.client._async.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.client.mirrors.api import AsyncMirror
 from shardkv_addons.resp.dispatch import COMMANDS
 from shardkv_addons.resp.session import SESSION_COMMANDS
-from tests.check.sources import ROOT
+from tests.check.sources import ROOT, page_named
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.shared.access import GUEST, READER, check_permissions
 from tests.sim.shared.checker import WrongReply, check
@@ -109,7 +109,7 @@ def plain(text):
 def test_the_manual_has_each_sentence_that_the_soak_cites():
     source = source_of("*.py").replace('"""', "'''")
     citations = re.findall(r'(\w+\.md|kv\.proto): [^"\']*"([^"]+)"', source)
-    pages = {name: plain((ROOT / "docs" / name).read_text()) for name, _ in citations if name != "kv.proto"}
+    pages = {name: plain(page_named(name).read_text()) for name, _ in citations if name != "kv.proto"}
     pages["kv.proto"] = plain((ROOT / "proto/shardkv/kv.proto").read_text())
     assert citations and [(name, words) for name, words in citations if plain(words) not in pages[name]] == []
 

@@ -8,7 +8,7 @@ may lie in another group. The checks are:
 3. No two workers have a valid claim on one job, each by its own clock.
 4. A claim that has been superseded, by a successor or because its stamp was written back, finishes nothing.
 5. A worker that is connected all the time keeps its jobs (`checks/connected_holders.py`).
-6. A lone worker gets a lone producer's jobs in order, as `docs/queue.md` promises.
+6. A lone worker gets a lone producer's jobs in order, as `docs/guide/queue.md` promises.
 """
 
 import asyncio

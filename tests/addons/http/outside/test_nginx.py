@@ -1,4 +1,4 @@
-"""The proxy behind a real nginx, which is configured as docs/http.md advises."""
+"""The proxy behind a real nginx, which is configured as docs/addons/http.md advises."""
 
 import json
 import re
@@ -62,8 +62,8 @@ def nginx_before(upstream, directory, read_timeout_ms=600_000, advice=ADVICE):
 
 
 def site_of_the_manual(port, upstream_ports):
-    """The configuration in docs/http.md, on the loopback interface and without TLS."""
-    page = (ROOT / "docs" / "http.md").read_text()
+    """The configuration in docs/addons/http.md, on the loopback interface and without TLS."""
+    page = (ROOT / "docs/addons/http.md").read_text()
     site = re.search(r"```nginx\n(.*?)```", page, re.S)[1]
     site = re.sub(r"(?m)^ *(proxy_)?ssl_.*$", "", site).replace("https://", "http://")
     ports = iter(upstream_ports)

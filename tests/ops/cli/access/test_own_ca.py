@@ -43,7 +43,7 @@ def succeed(line):
 
 def issue(directory, ca=None, replaced=("", "")):
     """Run the manual's example in a new directory, with the CA of the directory `ca` or a new one."""
-    (block,) = (each for each in shell_blocks("docs/security.md") if each.heading == "Your own CA")
+    (block,) = (each for each in shell_blocks("docs/operations/security.md") if each.heading == "Your own CA")
     script = block.text.replace("10.0.0.1", "127.0.0.1").replace(*replaced)
     first = f"cp ../{ca}/ca.* .\n" if ca else NEW_CA
     Path(directory).mkdir()
