@@ -18,7 +18,7 @@ from shardkv.wire.util.error_kind import ErrorWithKind
 from shardkv_ops.local.cluster import Cluster
 from shardkv_ops.local.processes import Process
 
-from .markdown import WIDTH, fenced, inline, link, prose, table
+from .markdown import WIDTH, code, enumerated, fenced, inline, link, paragraph, prose, table
 
 # The blocking classes of each section. Each is followed by its async twin, if it has one.
 SECTIONS = {
@@ -61,6 +61,36 @@ SELECTED = {
     "Cluster": {"members", "addresses", "kill", "stop", "stop_all", "start", "start_all"},
     "Process": {"role", "gid", "address", "pid", "running"},
 }
+# A namespace and its views wrap these classes, so the page lists only how they differ from them.
+WRAPPED = {
+    "Namespace": "ShardClerk",
+    "NamespaceBatch": "Batch",
+    "NamespaceTransaction": "Transaction",
+    "NamespaceAtomic": "Atomic",
+    "NamespaceSnapshot": "Snapshot",
+}
+# In a view, the first sentence of a docstring usually restates the wrapped method, and the page omits it.
+# These methods state a difference there, so they are described in full.
+DESCRIBED_IN_FULL = {
+    *("Namespace.batch", "Namespace.cas", "NamespaceBatch.cas", "NamespaceSnapshot.close"),
+    *("NamespaceAtomic.expect", "NamespaceAtomic.commit", "NamespaceAtomic.close"),
+}
+NAMESPACES_INTRODUCTION = """\
+A `Namespace` wraps a clerk, and its *views* wrap the clerk's batches, transactions and snapshots. This section
+names all their methods, but describes only how they differ from the wrapped ones. The types always differ in
+these ways:
+
+- A value is passed and returned as `ValueT`, the type of the codec, instead of as `bytes`. So `get` returns
+  `ValueT | None`, and `get_entry` returns `Entry[ValueT] | None`.
+- Keys are returned as `KeyT`, the type of the prefix.
+- `atomic` and `snapshot` return the namespace's view, and `transact` and `transactional` pass a
+  `NamespaceTransaction` to your function."""
+# Applications can neither import nor create these classes, so the page says where their objects come from.
+RETURNED_ONLY = {
+    Cluster: f"This class cannot be imported. Get its object from {link('ThrowawayCluster.cluster')}.",
+    Process: f"This class cannot be imported. Get its objects from `members` of a {link('Cluster')}, or from "
+    f"{link('ThrowawayCluster.leader')}, `kill_leader` or `pause_leader`.",
+}
 API_INTRODUCTION = """\
 # API reference
 
@@ -88,6 +118,7 @@ class Member:
     signature: str
     doc: str
     is_function: bool = False
+    parameters: tuple[str, ...] = ()
 
 
 @cache
@@ -162,7 +193,7 @@ def members_in(body: list[ast.stmt], module: ModuleType) -> dict[str, Member]:
         if node.name == "__init__":
             found |= {name: member for name, member in attributes_in(node.body, module) if member.doc}
             found[node.name] = Member("\n".join(parameters_of(node, module)), doc)
-        elif "property" in decorators:
+        elif decorators & {"property", "cached_property"}:
             found[node.name] = Member(result, doc)
         elif "overload" in decorators:
             overloads.setdefault(node.name, []).append(signature)
@@ -171,7 +202,8 @@ def members_in(body: list[ast.stmt], module: ModuleType) -> dict[str, Member]:
             if is_vague and node.name in overloads:  # Only the overloads have useful types.
                 signature = "\n".join(overloads[node.name])
             prefix = "@classmethod\n" if "classmethod" in decorators else ""
-            found[node.name] = Member(prefix + signature, doc, is_function=True)
+            parameters = tuple(parameters_of(node, module))
+            found[node.name] = Member(prefix + signature, doc, is_function=True, parameters=parameters)
     return found
 
 
@@ -227,8 +259,55 @@ def docstring_of(cls: type) -> str:
     return ast.get_docstring(class_node(cls)[0]) or ""
 
 
+def wrapped_by(cls: type) -> type | None:
+    """The class that a namespace or one of its views wraps. That of an async view is async too."""
+    blocking_name = cls.__name__.removeprefix("Async")
+    if blocking_name not in WRAPPED:
+        return None
+    return getattr(shardkv, cls.__name__.replace(blocking_name, WRAPPED[blocking_name]))
+
+
+def names_and_defaults(method: Member) -> list[str]:
+    """A method's parameters without their types. As the default of a bound, b"" means the same as None."""
+    return [re.sub(r": [^=]+", "", each).replace('b""', "None") for each in method.parameters]
+
+
+def description_if_different(method: Member, original: Member) -> str:
+    """The docstring of a view's method, if it says more than a summary, cross-references and `original` do."""
+    summary, *details = re.split(r"(?<=\.) ", " ".join(method.doc.split()))
+    original_doc = " ".join(original.doc.split())
+    added = [each for each in details if each not in original_doc and not each.startswith("See ")]
+    return " ".join([summary, *added]) if added else ""
+
+
+def delegating_methods(cls: type, wrapped: type) -> dict[str, str]:
+    """The methods of a view that are called like those of `wrapped`, with any differing description."""
+    originals = members_of(wrapped)
+    return {
+        name: description_if_different(member, originals[name])
+        for name, member in members_of(cls).items()
+        if member.is_function
+        and name in originals
+        and names_and_defaults(member) == names_and_defaults(originals[name])
+        and f"{cls.__name__.removeprefix('Async')}.{name}" not in DESCRIBED_IN_FULL
+    }
+
+
+def describe_delegation(methods: dict[str, str], wrapped: type) -> Iterator[str]:
+    """List the `delegating_methods` of a view, with a row for each whose description differs."""
+    if not methods:
+        return
+    links = {name: link(f"{wrapped.__name__}.{name}", text=name) for name in sorted(methods)}
+    yield paragraph(
+        f"It has these methods of {link(wrapped.__name__)}, with the same parameters: "
+        f"{', '.join(links.values())}."
+    )
+    rows = [(f"`{name}`", inline(note)) for name, note in sorted(methods.items()) if note]
+    yield table(["method", "in a namespace"], rows)
+
+
 def describe_class(cls: type, twin: type | None = None) -> Iterator[str]:
-    """Describe a class. Members that equal those of its blocking `twin` are only listed."""
+    """Describe a class. Members that equal those of its blocking `twin`, or that it wraps, are only listed."""
 
     def without_async(member: Member) -> str:
         return re.sub(r"[Aa]sync|await|[\s,]", "", member.signature + member.doc)
@@ -240,6 +319,7 @@ def describe_class(cls: type, twin: type | None = None) -> Iterator[str]:
         yield from describe_differences(docstring_of(cls), docstring_of(twin), twin.__name__)
     else:
         yield from prose(docstring_of(cls), "python")
+    yield paragraph(RETURNED_ONLY.get(cls, ""))
     if issubclass(cls, Exception):
         bases = ["Exception" if base is ErrorWithKind else base.__name__ for base in cls.__bases__]
         yield "Bases: " + ", ".join(link(base) if base in shardkv.__all__ else f"`{base}`" for base in bases)
@@ -256,14 +336,19 @@ def describe_class(cls: type, twin: type | None = None) -> Iterator[str]:
             if names:
                 listed = ", ".join(f"`{name}`" for name in sorted(names))
                 yield textwrap.fill(f"These {kind} work as in {link(twin.__name__)}: {listed}.", WIDTH)
+    if wrapped := wrapped_by(cls):
+        delegating = {name: note for name, note in delegating_methods(cls, wrapped).items() if name in members}
+        members = {name: member for name, member in members.items() if name not in delegating}
+        yield from describe_delegation(delegating, wrapped)
+        lacking = sorted(members_of(wrapped).keys() - members_of(cls).keys() - {"__init__"})
+        if lacking and not twin:
+            yield paragraph(f"Unlike `{wrapped.__name__}`, it has no {enumerated(map(code, lacking), 'or')}.")
     functions = {f"{cls.__name__}.{name}": member for name, member in members.items() if member.is_function}
     attributes = [(name, member) for name, member in members.items() if not member.is_function]
     rows = [(f"`{name}`", f"`{member.signature}`", inline(member.doc)) for name, member in attributes]
     yield table(["attribute", "type", "description"], rows)
     if len(functions) > 15:
-        yield "Methods:\n" + ",\n".join(
-            link(name).replace(f"{cls.__name__}.", "") for name in sorted(functions)
-        )
+        yield "Methods:\n" + ",\n".join(link(name, text=name.partition(".")[2]) for name in sorted(functions))
     for name, member in functions.items():
         yield from (f"#### `{name}`", fenced(member.signature, "python"))
         if original := twin_members.get(name.partition(".")[2]):
@@ -279,6 +364,8 @@ def api_page() -> Iterator[str]:
     yield "Contents:\n" + ",\n".join(link(title).replace("`", "") for title in titles)
     for title, names in SECTIONS.items():
         yield f"## {title}"
+        if title == "Namespaces":
+            yield NAMESPACES_INTRODUCTION
         for name in names:
             yield from describe_class(public[name])
             if f"Async{name}" in public:
@@ -305,5 +392,5 @@ def api_page() -> Iterator[str]:
     yield from prose(ast.get_docstring(parse(testing)[0]) or "", "python")
     yield from describe_class(testing.ThrowawayCluster)
     yield from describe_class(testing.ClusterFailed)
-    yield from describe_class(Cluster)
-    yield from describe_class(Process)
+    for cls in RETURNED_ONLY:
+        yield from describe_class(cls)

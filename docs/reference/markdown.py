@@ -7,17 +7,28 @@ from collections.abc import Iterable, Iterator, Sequence
 WIDTH = 112
 
 
-def link(heading: str) -> str:
+def code(text: str) -> str:
+    return f"`{text}`"
+
+
+def enumerated(items: Iterable[str], conjunction: str = "and") -> str:
+    """Join the items as a sentence does: "a, b and c"."""
+    *others, last = items
+    return f"{', '.join(others)} {conjunction} {last}" if others else last
+
+
+def link(heading: str, text: str = "") -> str:
+    """A link to a heading of the same page. Its text is the heading, unless `text` is given."""
     anchor = re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
-    return f"[`{heading}`](#{anchor})"
+    return f"[`{text or heading}`](#{anchor})"
 
 
-def fenced(code: str, language: str) -> str:
-    return f"```{language}\n{code}\n```"
+def fenced(text: str, language: str) -> str:
+    return f"```{language}\n{text}\n```"
 
 
 def paragraph(text: str) -> str:
-    return textwrap.fill(text, WIDTH, break_on_hyphens=False)
+    return textwrap.fill(text, WIDTH, break_on_hyphens=False, break_long_words=False)
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -28,9 +39,10 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def inline(text: str) -> str:
-    """Convert plain text to Markdown: keep `code`, mark options as code, and escape all other markup."""
+    """Convert plain text to Markdown: keep `code` and a *term*, mark options as code, and escape the rest."""
     parts = re.split(r"(`[^`]+`|(?<![\w-])--[a-z][\w-]*)", text)
     parts[::2] = [re.sub(r"([*\\~]|<(?=[\w/])|(?<!\w)_)", r"\\\1", part) for part in parts[::2]]
+    parts[::2] = [re.sub(r"(?<!\S)\\\*([a-z]+)\\\*", r"*\1*", part) for part in parts[::2]]
     parts[1::2] = [f"`{part.strip('`')}`" for part in parts[1::2]]
     return "".join(parts)
 

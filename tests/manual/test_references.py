@@ -1,4 +1,4 @@
-"""The references of the metrics, the alerts and the audit log are complete.
+"""The references of the namespaces, the commands, the metrics, the alerts and the audit log are complete.
 
 `make lint` checks that the pages are current. These tests find the names in other ways than the generators do.
 """
@@ -9,13 +9,17 @@ import json
 import re
 from pathlib import Path
 
+import click
 import pytest
 from prometheus_client import generate_latest
 
+import shardkv
+from docs.reference.commands import walk_commands
 from docs.reference.metrics import Metric, declared_metrics
 from shardkv.access.audit import BURST, AuditLog
 from shardkv.wire.security.auth import Origin
 from shardkv_addons.http.metrics import ProxyMetrics
+from shardkv_ops.cli.main import main
 from tests.check.sources import page_named, sources
 
 ROOT = Path(__file__).parents[2]
@@ -23,6 +27,49 @@ ROOT = Path(__file__).parents[2]
 
 def page(name: str) -> str:
     return page_named(f"{name}-reference.md").read_text()
+
+
+# ---- Namespaces
+
+
+@pytest.mark.parametrize("name", [name for name in shardkv.__all__ if "Namespace" in name])
+def test_the_section_of_a_namespace_or_view_names_exactly_its_methods(name: str) -> None:
+    section = re.split(r"\n###? ", page_named("api.md").read_text().split(f"\n### `{name}`\n")[1])[0]
+    lists = re.findall(r"(?ms)^(?:It has these|These (?:coroutines|members)).*?:\s(.*?)\.$", section)
+    named = {*re.findall(r"`(\w+)`", "".join(lists)), *re.findall(rf"#### `{name}\.(\w+)`", section)}
+    attributes = {"prefix", "results", "unexpected"}
+    assert named - attributes == {each for each in dir(getattr(shardkv, name)) if each[0] != "_"} - attributes
+
+
+# ---- Commands
+
+
+def options_in_table(section: str) -> set[str]:
+    return set(re.findall(r"(?m)^\| `(-[\w-]+)", section))
+
+
+def test_the_section_of_each_command_names_exactly_its_options_and_links_to_their_descriptions() -> None:
+    _, *parts = re.split(r"(?m)^##+ `?(.+?)`?$", page("command"))
+    sections = dict(zip(parts[::2], parts[1::2], strict=True))
+    for path, command in walk_commands(main, "shardkv"):
+        if isinstance(command, click.Group):
+            continue
+        section = sections[path]
+        if alias := re.search(r"This is another name for \[`(.+?)`", section):
+            section = sections[alias[1]]
+        text = " ".join(section.split())
+        named = {"-o", *options_in_table(section)}
+        if "[connection options]" in text:
+            named |= options_in_table(sections["Connection options"])
+        references = re.findall(r"It shares (.+?) with \[`(.+?)`", text)
+        for name, table in re.findall(r"\[(`-[\w-]+`)]\(#(\w+)-options\)", text):
+            references.append((name, f"{table.title()} options"))
+        for names, title in references:
+            shared = set(re.findall(r"`(.+?)`", names))
+            assert shared <= options_in_table(sections[title]), path
+            named |= shared
+        options = [each for each in command.params if isinstance(each, click.Option) and not each.hidden]
+        assert named == {each.opts[0] for each in options}, path
 
 
 # ---- Metrics
