@@ -1,7 +1,8 @@
 """How `make docs` builds the site: the Markdown files of this repository as they are.
 
 The root of the sources is the root of the repository, so that one link leads to the same page here and in a
-checkout. The navigation is made of the README's table of pages.
+checkout. The navigation follows the README: first the pages of "Start here", and then a topic for each heading
+under "Further pages". Sphinx warns about a page that the README does not list.
 
 The browser draws the diagrams with the site's own copy of Mermaid, which `fetch_mermaid.py` provides. Without
 that copy, they show as source text.
@@ -41,17 +42,24 @@ highlight_language = "text"
 myst_heading_anchors = 4
 
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)\.md\)")
-TOPIC_ROW = re.compile(r"^\| ([^|]+) \| (\[.+) \|$", re.MULTILINE)
+FIRST_TOPIC = "Start here"
 TOUR_FOLDER = "docs/internals/tour"
 TOUR = f"{TOUR_FOLDER}/README"
 
 
+def sections(text, marker):
+    """Return the text under each heading that begins with `marker`, such as "##", by its title."""
+    _, *parts = re.split(rf"(?m)^{marker} (.+)$", text)
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
 def topics():
-    """Return the pages of each topic. The README's table omits the README itself, and the tour's chapters."""
-    table = (ROOT / "README.md").read_text().partition("## Documentation")[2]
+    """Return the pages of each topic. The README's lists omit the README itself, and the tour's chapters."""
+    readme = sections((ROOT / "README.md").read_text(), "##")
+    texts = {FIRST_TOPIC: readme[FIRST_TOPIC], **sections(readme["Further pages"], "###")}
     chapters = [f"{TOUR_FOLDER}/{path.stem}" for path in sorted(ROOT.glob(f"{TOUR_FOLDER}/[0-9]*.md"))]
-    pages_by_topic = {topic: LINK.findall(links) for topic, links in TOPIC_ROW.findall(table)}
-    pages_by_topic["Start"].insert(0, "README")
+    pages_by_topic = {topic: LINK.findall(text) for topic, text in texts.items()}
+    pages_by_topic[FIRST_TOPIC].insert(0, "README")
     for pages in pages_by_topic.values():
         if TOUR in pages:
             after_tour = pages.index(TOUR) + 1
