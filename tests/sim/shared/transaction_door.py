@@ -54,7 +54,7 @@ class TransactionDoor(ClerkDoor):
             self.end(call)
 
     async def _settle(self, error: errors.OutcomeUnknown) -> Outcome:
-        """transactions.md: "If it times out too, settle either error again"."""
+        """transactions.md: "you can settle either error again"."""
         if isinstance(error.__cause__, Signal):  # A real program gets the handler's error, which has no claim.
             return UNKNOWN
         for _ in range(SETTLE_ATTEMPTS):
@@ -254,7 +254,7 @@ class TransactionDoor(ClerkDoor):
     # ---- Snapshots
 
     async def snapshot(self) -> None:
-        """snapshots.md: "All reads see one state that existed during the call to `snapshot()`"."""
+        """transactions.md: "All reads see one state that existed during the call to `snapshot()`"."""
         start, end, arguments = self.draw_scan()
         with self.calling("snapshot", [Operation("get", key) for key in KEYS]) as call:
             async with self.clerk.snapshot(self.inner(START), self.inner(END)) as snapshot:
