@@ -10,6 +10,7 @@ from tests.check.procedures import Procedure
 from tests.check.shell_blocks import open_shell, shell_blocks
 from tests.helpers.waiting import until
 
+PAGE = "docs/operations/disaster-recovery.md"
 HEADING = "Recover a local cluster"
 # The two commands that `up` prints for a lost replica, and the replica's address.
 REJOIN = re.compile(r"^  (.+ --join (\S+) .+)\n  (shardkv admin member add .+)\n", re.MULTILINE)
@@ -18,8 +19,8 @@ REJOIN = re.compile(r"^  (.+ --join (\S+) .+)\n  (shardkv admin member add .+)\n
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
-    procedure, log = Procedure(HEADING), tmp_path / "up.log"
-    blocks = [each for each in shell_blocks("docs/operations/disaster-recovery.md") if each.heading == HEADING]
+    procedure, log = Procedure(HEADING, PAGE), tmp_path / "up.log"
+    blocks = [each for each in shell_blocks(PAGE) if each.heading == HEADING]
     recover, rebuild_map, add = blocks
 
     def command(step):
