@@ -52,6 +52,7 @@ class Service:
         self._is_node = role == "node"
         self.config = ETC / f"{role}.toml"
         self.credentials = ETC / role  # The directory of the service's own copies.
+        self.environment_file = ETC / f"{role}-s3.env"
         self._files: dict[Path, bytes] = {}  # The credentials that `install` will write.
 
     def add_credential(self, name: str, content: bytes) -> str:
@@ -185,7 +186,7 @@ class Service:
         )
         files = []  # Each has a path, a text and a mode.
         if environment is not None:
-            files.append((Path(f"{self.credentials}-s3.env"), _format_environment(environment), 0o600))
+            files.append((self.environment_file, _format_environment(environment), 0o600))
         files.append((self.config, config, 0o644))
         files.append((self._unit_file(), unit, 0o644))
         has_changed = False

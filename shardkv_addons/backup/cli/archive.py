@@ -109,7 +109,9 @@ def archive(
     --install creates the user shardkv, gives it the directory at URL, copies the login and the key to
     /etc/shardkv/archive/, and writes the options to /etc/shardkv/archive.toml. The S3 settings go to
     /etc/shardkv/archive-s3.env, which only root can read. Repeat it to change options or to renew credentials.
-    New TLS files alone do not restart the service.
+    New TLS files alone do not restart the service. S3 credentials that expire, such as those of an SSO profile
+    or an assumed role, are refused unless the service already has a session token. Use permanent keys, a web
+    identity, or the machine's role.
 
     \b
     Example:

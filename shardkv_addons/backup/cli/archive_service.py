@@ -9,7 +9,7 @@ from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.util.files import TEMPORARY_SUFFIX
 from shardkv_addons.backup.retention.reserve import RESERVE_NAME
 from shardkv_addons.backup.stores.encryption import KEY_ID_FILE, read_key_file
-from shardkv_addons.backup.stores.open import normalize_url
+from shardkv_addons.backup.stores.open import describe_missing_packages, normalize_url
 from shardkv_addons.backup.stores.store import TOP_DIRECTORIES, is_backup_object
 from shardkv_ops.admin.errors import Failed, convert_errors
 from shardkv_ops.cli.shared.options import find_login, find_tls
@@ -22,6 +22,11 @@ RESOLVED_VARIABLES = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_CONFIG_", "AWS_
 # The service finds the machine's role by itself. These are botocore's names for the sources of such a role.
 MACHINE_ROLES = ("container-role", "iam-role")
 PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
+EXPIRING_CREDENTIALS = (
+    "these S3 credentials expire, and the service could not renew its copy of them. Repeat this command with "
+    "permanent keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or without keys and a profile on a machine "
+    "that has a role. To use a profile, run `shardkv backup archive` without --install, as the profile's owner"
+)
 
 
 @convert_errors(CannotStart, Failed)
@@ -44,6 +49,7 @@ def install_archiver(
         if (other := _find_other_file(directory)) is not None:
             advice = "move them away, or give the backups a directory of their own"
             raise Failed(f"{directory} has other files, such as {other}: {advice}")
+    environment = {} if directory else _s3_environment(service, endpoint, region)
     check()
     settings: dict[str, object] = {"url": url, "controllers": controllers}
     settings |= {name: value for name, value in options.items() if value}
@@ -61,7 +67,6 @@ def install_archiver(
     if key_file is not None:  # A new key must not replace what may be the last copy of an earlier one.
         name = f"{read_key_file(key_file).id}.key"
         settings["key-file"] = service.add_credential(name, key_file.read_bytes())
-    environment = {} if directory else _s3_environment(service, endpoint, region)
     service.install(directory, settings, environment)
     return service.name
 
@@ -82,9 +87,17 @@ def _find_other_file(directory: Path) -> Path | None:
 
 
 def _s3_environment(service: systemd.Service, endpoint: str, region: str) -> dict[str, str]:
-    """The variables with which the service reaches the same bucket as this command."""
+    """The variables with which the service reaches the same bucket as this command. Raises Failed."""
     # Imported here, because a directory needs neither obstore nor boto3.
-    from shardkv_addons.backup.stores.aws_session import aws_session, find_credentials, find_endpoint
+    try:
+        from shardkv_addons.backup.stores.aws_session import (
+            aws_session,
+            find_credentials,
+            find_endpoint,
+            is_temporary,
+        )
+    except ImportError:
+        raise Failed(describe_missing_packages()) from None
 
     found = {
         name: value
@@ -95,15 +108,25 @@ def _s3_environment(service: systemd.Service, endpoint: str, region: str) -> dic
     with aws_session(region) as session:
         found["AWS_ENDPOINT_URL_S3"] = find_endpoint(session, endpoint)
         found["AWS_REGION"] = session.get_config_variable("region")
-        provider = None if found.get("AWS_WEB_IDENTITY_TOKEN_FILE") else find_credentials(session)
+        # Keys in the environment come before a web identity.
+        uses_web_identity = found.get("AWS_WEB_IDENTITY_TOKEN_FILE") and not found.get("AWS_ACCESS_KEY_ID")
+        provider = None if uses_web_identity else find_credentials(session)
         if provider is not None and provider.credentials.method not in MACHINE_ROLES:
             keys = provider()
             found["AWS_ACCESS_KEY_ID"] = keys["access_key_id"]
             found["AWS_SECRET_ACCESS_KEY"] = keys["secret_access_key"]
             found["AWS_SESSION_TOKEN"] = keys["token"]
+            if is_temporary(provider):
+                _check_is_renewal(service)
     authorities = os.environ.get("SSL_CERT_FILE", "")
     if os.path.isfile(authorities):
         found["SSL_CERT_FILE"] = service.add_credential("s3-ca.pem", Path(authorities).read_bytes())
-    if found.get("AWS_SESSION_TOKEN"):
-        warn("shardkv: these S3 credentials expire: repeat this command with permanent ones, or with a role")
     return {name: value for name, value in found.items() if value}
+
+
+def _check_is_renewal(service: systemd.Service) -> None:
+    """Raise Failed unless the service has temporary keys already, in which case a refusal would stop it."""
+    file = service.environment_file
+    if not file.exists() or b"AWS_SESSION_TOKEN=" not in file.read_bytes():
+        raise Failed(f"the service was not installed or changed, because {EXPIRING_CREDENTIALS}")
+    warn(f"shardkv: {EXPIRING_CREDENTIALS}")

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 
+from botocore.credentials import RefreshableCredentials
 from botocore.exceptions import BotoCoreError, ClientError, ConfigParseError
 from botocore.session import Session
 from obstore.auth.boto3 import Boto3CredentialProvider
@@ -46,6 +47,11 @@ def find_credentials(session: Session) -> Boto3CredentialProvider | None:
     provider = Boto3CredentialProvider(session, ttl=CREDENTIALS_TTL)
     provider()  # This reports an expired login, or a role that cannot be assumed.
     return provider
+
+
+def is_temporary(provider: Boto3CredentialProvider) -> bool:
+    """Whether the keys expire. A credential process may name an expiry without giving a session token."""
+    return isinstance(provider.credentials, RefreshableCredentials) or bool(provider.credentials.token)
 
 
 def find_endpoint(session: Session, given: str) -> str:

@@ -26,8 +26,12 @@ def open_store(url: str, endpoint: str = "", region: str = "", create: bool = Tr
         # Imported here, because the packages are large and most commands do not need them.
         from shardkv_addons.backup.stores.object_store import open_object_store
     except ImportError:
-        raise BackupError(f"backups need the packages obstore and boto3: {install_advice('backup')}") from None
+        raise BackupError(describe_missing_packages()) from None
     return open_object_store(url, endpoint, region)
+
+
+def describe_missing_packages() -> str:
+    return f"backups need the packages obstore and boto3: {install_advice('backup')}"
 
 
 def normalize_url(url: str) -> str:

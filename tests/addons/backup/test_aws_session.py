@@ -9,14 +9,17 @@ import json
 import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest import mock
 from urllib.parse import parse_qs, urlsplit
 
 import obstore
 import pytest
 
-from shardkv_addons.backup.cli.archive_service import _s3_environment
+from shardkv_addons.backup.cli.archive_service import _s3_environment, install_archiver
 from shardkv_addons.backup.manifest import BackupError
 from shardkv_addons.backup.stores.object_store import ObjectStore, open_object_store
+from shardkv_ops.admin.errors import Failed
+from shardkv_ops.node import systemd
 from tests.addons.backup.object_servers import NAMES, Bucket, serving
 from tests.helpers.saved_files import FORMS, forms
 from tests.helpers.waiting import until
@@ -266,3 +269,88 @@ def test_exported_credentials_that_are_not_valid_are_reported(expiration, error,
     monkeypatch.setenv("AWS_CREDENTIAL_EXPIRATION", expiration)
     with pytest.raises(BackupError, match=error):
         opened()
+
+
+# ---- Credentials that a service could not renew
+
+STS_REPLY = """<{0}Response><{0}Result><Credentials>
+<AccessKeyId>assumed</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>
+<Expiration>2999-01-01T00:00:00Z</Expiration>
+</Credentials></{0}Result></{0}Response>"""
+ROLE = "arn:aws:iam::123456789012:role/backups"
+EXPORTED = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "s", "AWS_SESSION_TOKEN": "t"}
+
+
+class TokenService(Bucket):
+    def do_POST(self):
+        request = parse_qs(self.rfile.read(int(self.headers["Content-Length"])).decode())
+        self._answer(200, STS_REPLY.format(*request["Action"]).encode())
+
+
+@pytest.fixture
+def sts(monkeypatch):
+    with serving({}, bucket=TokenService) as port:
+        monkeypatch.setenv("AWS_ENDPOINT_URL_STS", f"http://127.0.0.1:{port}")
+        monkeypatch.setenv("AWS_REGION", "eu-west-1")
+        yield
+
+
+def process_profile(tmp_path, **more):
+    reply = {"Version": 1, "AccessKeyId": "id", "SecretAccessKey": "s", **more}
+    (tmp_path / "reply").write_text(json.dumps(reply))
+    return f"credential_process = cat {tmp_path / 'reply'}"
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("sts")
+@pytest.mark.parametrize("source", ["assumed role", "process", "saved token", "exported token"])
+def test_no_service_is_installed_with_credentials_that_expire(source, tmp_path, monkeypatch):
+    profiles = {
+        "assumed role": f"role_arn = {ROLE}\nsource_profile = own\n[profile own]\n{KEYS.format('own')}",
+        "process": process_profile(tmp_path, Expiration="2999-01-01T00:00:00Z"),
+        "saved token": f"{KEYS.format('own')}aws_session_token = t",
+    }
+    (tmp_path / ".aws/config").write_text(f"[default]\n{profiles.get(source, '')}")
+    if source == "exported token":
+        for name, value in EXPORTED.items():
+            monkeypatch.setenv(name, value)
+    change = mock.Mock()
+    monkeypatch.setattr(systemd, "ETC", tmp_path)
+    monkeypatch.setattr(systemd.Service, "check", lambda *_: None)
+    monkeypatch.setattr(systemd.Service, "install", change)
+    with pytest.raises(Failed, match=r"not installed or changed.*expire.*permanent keys"):
+        install_archiver("s3://bucket/place", STORE, "", None, [], {}, check=change)
+    assert not change.called
+
+
+@pytest.mark.processes
+def test_a_service_gets_the_permanent_keys_of_a_process(tmp_path):
+    (tmp_path / ".aws/config").write_text(f"[default]\n{process_profile(tmp_path)}")
+    assert _s3_environment(None, STORE, "")["AWS_ACCESS_KEY_ID"] == "id"
+
+
+def test_temporary_keys_replace_only_temporary_ones(tmp_path, monkeypatch, capsys):
+    for name, value in EXPORTED.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(systemd, "ETC", tmp_path)
+    service = systemd.Service("archive")
+    service.environment_file.write_text('AWS_ACCESS_KEY_ID="permanent"\n')
+    with pytest.raises(Failed, match="expire"):
+        _s3_environment(service, STORE, "")
+    service.environment_file.write_text('AWS_ACCESS_KEY_ID="old"\nAWS_SESSION_TOKEN="old"\n')
+    assert EXPORTED.items() <= _s3_environment(service, STORE, "").items()
+    assert "credentials expire" in capsys.readouterr().err
+
+
+@pytest.fixture
+def web_identity(tmp_path, monkeypatch):
+    (tmp_path / "token").write_text("a token")
+    monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", str(tmp_path / "token"))
+    monkeypatch.setenv("AWS_ROLE_ARN", ROLE)
+
+
+@pytest.mark.usefixtures("sts", "web_identity")
+def test_a_service_renews_a_web_identity_by_itself():
+    assert key_of(opened()) == "assumed"
+    environment = _s3_environment(None, STORE, "")
+    assert "AWS_WEB_IDENTITY_TOKEN_FILE" in environment and "AWS_ACCESS_KEY_ID" not in environment
