@@ -39,6 +39,10 @@ BY_HAND = (
     "this cluster was started by hand, and cannot have nodes: found a new cluster with `shardkv init`, and "
     "move the data with `shardkv backup create` and `shardkv restore`"
 )
+NO_PLANNER = (
+    "this cluster has no nodes, so no planner sets its number of groups. To add groups to a local cluster, run "
+    "`shardkv up --groups N`. If the cluster was started by hand, start a group and run `shardkv admin join`"
+)
 OLD_MACHINE_TEXTS = {
     pb.OldMachine.STOPPED: (
         "has returned with replicas that `shardkv recover` has abandoned, and has stopped them. Turn the "
@@ -238,7 +242,7 @@ class NodeService(NodePlanner):
         """The change that a request needs in the current state, if any. Raises AdminRejection."""
         table, operation = self._machine.nodes, request.WhichOneof("op")
         if not table.founding:
-            raise AdminRejection(RejectionCode.BAD_REQUEST, BY_HAND)
+            raise AdminRejection(RejectionCode.BAD_REQUEST, NO_PLANNER if operation == "groups" else BY_HAND)
         if table.is_recovering:
             raise AdminRejection(RejectionCode.IN_DOUBT, RECOVERING)
         if operation is None:

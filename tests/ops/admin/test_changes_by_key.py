@@ -302,7 +302,7 @@ async def test_an_admin_switches_the_balancer_but_adds_groups_only_on_nodes(worl
     for mode in ("on", "off"):
         await admin.set_balancer(mode)
         assert balancer(world).mode == mode
-    with pytest.raises(MapChangeRefused, match="by hand"):
+    with pytest.raises(MapChangeRefused, match=r"`shardkv up --groups N`.*`shardkv admin join`"):
         await admin.set_group_count(4)
 
 
