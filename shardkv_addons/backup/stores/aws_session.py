@@ -39,9 +39,15 @@ def aws_session(region: str) -> Iterator[Session]:
 
 
 def find_credentials(session: Session) -> Boto3CredentialProvider | None:
-    """Return the source of obstore's credentials, or None if requests are not signed. Raises BackupError."""
+    """Return the source of obstore's credentials, or None if requests are not signed. Raises BackupError.
+
+    Call `find_endpoint` first, because the session may ignore the profile's endpoints afterwards.
+    """
     if os.environ.get("AWS_SKIP_SIGNATURE"):
         return None
+    if os.environ.get("AWS_WEB_IDENTITY_TOKEN_FILE") and not os.environ.get("AWS_ENDPOINT_URL_STS"):
+        # AWS_ENDPOINT_URL stands for --endpoint, so it names the S3 server, which must not get the token.
+        session.set_config_variable("ignore_configured_endpoint_urls", True)
     if session.get_credentials() is None:
         raise BackupError(f"there are no credentials for S3: {CREDENTIALS_ADVICE}")
     provider = Boto3CredentialProvider(session, ttl=CREDENTIALS_TTL)

@@ -14,6 +14,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import obstore
 import pytest
+from botocore.httpsession import URLLib3Session
 
 from shardkv_addons.backup.cli.archive_service import _s3_environment, install_archiver
 from shardkv_addons.backup.manifest import BackupError
@@ -354,3 +355,14 @@ def test_a_service_renews_a_web_identity_by_itself():
     assert key_of(opened()) == "assumed"
     environment = _s3_environment(None, STORE, "")
     assert "AWS_WEB_IDENTITY_TOKEN_FILE" in environment and "AWS_ACCESS_KEY_ID" not in environment
+
+
+@pytest.mark.usefixtures("web_identity")
+def test_the_token_of_a_web_identity_does_not_go_to_the_s3_server(monkeypatch):
+    def name_destination(_, request):  # This replaces botocore's transport, so nothing is sent.
+        raise ValueError(request.url)
+
+    monkeypatch.setattr(URLLib3Session, "send", name_destination)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", STORE)
+    with pytest.raises(BackupError, match=r"https://sts\.[\w.-]*amazonaws\.com"):
+        opened()
