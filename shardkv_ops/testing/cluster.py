@@ -56,6 +56,7 @@ class ThrowawayCluster:
     _started_in: Path | None = None  # The directory in which this object has created a cluster.
     _killed: tuple[str, ...] = ()  # The addresses of the leaders that `kill_leader` has left down.
     _seen_map: "Config | None" = None  # The shard map as of the last `_use_clerk`.
+    _removed_groups: frozenset[int] = frozenset()  # The groups that `restore_map` has taken out of the map.
     _temporary: Path | None = None  # The directory that this object has made. A user may choose another.
     _watchdog: "Watchdog | None" = None
     _is_entered = False  # Whether a `with` block owns the cluster.
@@ -192,6 +193,11 @@ class ThrowawayCluster:
         if check and done.returncode:
             output = f"{done.stderr}{done.stdout}".strip()
             raise ClusterFailed(f"shardkv {' '.join(arguments)}: exit {done.returncode}: {output}")
+        sets_groups = arguments[0] == "up" and any(each.startswith("--groups") for each in arguments)
+        if sets_groups and not done.returncode:
+            # `up` brings back no group that has left, but this test has not asked for that leave.
+            for gid in sorted(self._removed_groups):
+                self._rejoin(gid)
         return done.stdout
 
     def clerk(self, timeout: float = 30.0) -> "ShardClerk":
@@ -330,11 +336,19 @@ class ThrowawayCluster:
             self.run("up", "--data", str(self.directory), "--detach", "--port", "0", *size)
             return self.move_shard(key, gid)
         if gid in cluster.gids() and gid not in shard_map.groups:  # It has left, perhaps after an earlier test.
-            self.run("admin", "join", str(gid), ",".join(cluster.addresses("group", gid)), "--wait")
+            self._rejoin(gid)
             return self.move_shard(key, gid)
         if gid != shard.gid:
             self.run("admin", "move", str(shard.id), str(gid), "--wait")
         return gid
+
+    def _rejoin(self, gid: int) -> None:
+        """Bring back a group that has left, unless the test has done that itself."""
+        self._removed_groups -= {gid}
+        with self.admin() as admin:
+            has_left = gid not in admin.query().groups
+        if has_left:
+            self.run("admin", "join", str(gid), ",".join(self.cluster().addresses("group", gid)), "--wait")
 
     def _restart_killed(self, addresses: tuple[str, ...]) -> None:
         """Start these leaders again, but no process that the test has stopped in another way."""
@@ -379,4 +393,4 @@ def restore_map(cluster: ThrowawayCluster, initial: InitialMap) -> None:
     """Undo the changes of the map that the last `clear` has seen. Without any, this contacts no server."""
     if cluster._seen_map is not None and cluster._seen_map.num > initial.num:
         with cluster.admin() as admin:
-            initial.restore(admin)
+            cluster._removed_groups |= initial.restore(admin)

@@ -19,8 +19,8 @@ class InitialMap:
         self._owners = {shard.start: shard.gid for shard in config.shards()}
         self.num = config.num  # The latest configuration that is known to have this map.
 
-    def restore(self, admin: ShardAdmin) -> None:
-        """Change the cluster's map back. A group that has joined since leaves, but keeps running."""
+    def restore(self, admin: ShardAdmin) -> set[int]:
+        """Change the map back. Returns the groups that had joined since. They leave, but still run."""
         gids = admin.query().groups.keys()
         for gid in self._groups.keys() - gids:
             admin.join(gid, self._groups[gid], wait=True)
@@ -39,3 +39,4 @@ class InitialMap:
                 admin.merge(first.id, shard.id, wait=True)
             admin.unpin(first.id)  # Moves and merges pin it.
         self.num = admin.query().num
+        return joined

@@ -268,9 +268,14 @@ class TestSharedMap:
 
 def test_but_not_after_its_fixture(shardkv_cluster):
     assert layout(shardkv_cluster) == seen[0]
+
+def test_up_adds_a_group_that_an_earlier_test_had_added(shardkv_cluster):
+    size = ["--groups", "2", "--replicas", "1"]
+    shardkv_cluster.run("up", "--data", str(shardkv_cluster.directory), "--detach", "--port", "0", *size)
+    assert {shard.gid for shard in shardkv_cluster.admin().query().shards} == {1, 2}
 """
 SUITES = {
-    "map": (TESTS_OF_THE_MAP, 8),
+    "map": (TESTS_OF_THE_MAP, 9),
     "new": (THEIR_TESTS, 11),
     "0.4": (TESTS_FOR_0_4, 10),
     "overriding": (OVERRIDING_TESTS, 7),
