@@ -89,6 +89,19 @@ async def test_a_leader_with_many_watchers_accepts_no_visit(world):
 
 
 @in_one_group
+async def test_a_visitor_whose_poll_is_replaced_still_leaves_a_crowded_leader(world):
+    """Otherwise all mirrors would end up at the leader, because each probe replaces a poll."""
+    leader, (home, _) = await world.leader(1), await followers(world)
+    clerk, events = await watch_at(world, home)
+    await put_singly(clerk, WARM_UP, events)
+    assert polled(world) == [leader]
+    with mock.patch.object(watching, "FEW_POLLS", 0):
+        clerk._core._watches.interrupt_wait(1)
+        await put_singly(clerk, WARM_UP, events)
+    assert polled(world) == [home]
+
+
+@in_one_group
 async def test_a_visit_follows_the_leadership(world):
     leader, (home, other) = await world.leader(1), await followers(world)
     clerk, events = await watch_at(world, home)
