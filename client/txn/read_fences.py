@@ -74,7 +74,7 @@ class ReadSet(NamedTuple):
     def of(cls, body: Body) -> ReadSet:
         """What a body without writes reads. A condition may be on a key's touches, like a deadline."""
         spans = [(start, end) for start, end, _ in body.ranges]
-        return cls(body.keys, spans, bool(body.deadline_keys or conditions_of(body).expected))
+        return cls(frozenset(body.keys), spans, bool(body.deadline_keys or conditions_of(body).expected))
 
     def covers(self, other: ReadSet) -> bool:
         ranges = KeyRanges.of(self.spans)
@@ -183,6 +183,11 @@ class ReadFence:
         return bool(self._requests)
 
     @property
+    def wait_seconds(self) -> float:
+        """The time until the next attempt can expect a hold."""
+        return max(0.0, self._retry_at - self._now())
+
+    @property
     def log_indexes(self) -> dict[Gid, int]:
         """The entry at which each group has opened the present attempt."""
         return {gid: POSITION.unpack(request.position)[1] for gid, request in self._requests.items()}
@@ -213,7 +218,7 @@ class ReadFence:
 
     async def wait_for_admission(self, deadline: float) -> bool:
         """Wait until the next attempt can expect a hold. Returns False if there is none, or no time for it."""
-        wait = max(0.0, self._retry_at - self._now())
+        wait = self.wait_seconds
         if self._attempts == len(self._priorities) or wait >= WAIT_SHARE * (deadline - self._now()):
             return False
         if wait:

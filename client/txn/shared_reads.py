@@ -4,11 +4,15 @@ A *batch* has the keys of readers that need the same groups. A reader joins it o
 instant of the values lies within each reader's call. All callers of a clerk have one login. If a group denies
 one of the keys, the batch has no result, and each reader goes on alone. So it does if a batch of different
 readers keeps failing, because a key that only one of them needs may be locked for long.
+
+A batch that has to wait long for a hold is *stalled*. A reader of only some of its keys then makes one
+optimistic attempt of its own, like a hedged request, because its keys may not be those that keep changing.
 """
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from shardkv.client.txn.read_fences import (
     PRIORITIES,
@@ -22,6 +26,10 @@ from shardkv.client.txn.read_fences import (
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv.key_ranges import NO_KEYS
 from shardkv.wire.kv.read_fences import MAX_READ_KEYS, Action, Priority
+from shardkv.wire.util.tasks import resolve
+
+# A shorter wait for a hold costs a crowd of readers less than an attempt by each of them.
+STALL_SECONDS = 0.1
 
 Kind = tuple[frozenset[Gid], Sequence[Priority]]  # The groups of a batch, and the priorities of its attempts.
 
@@ -32,6 +40,7 @@ class _Batch:
     task: asyncio.Task[Values | None] | None = None
     failures: int = 0
     is_mixed: bool = False  # Whether its readers differ in their keys.
+    stalled: asyncio.Future[None] = field(default_factory=asyncio.Future)
 
     def accepts(self, keys: set[bytes]) -> bool:
         """After a failure it waits for a hold, which a reader of other keys may not need."""
@@ -70,9 +79,23 @@ class SharedReads:
         batch.keys |= keys
         assert batch.task is not None
         # The batch has the deadline of its first reader, which may be later than this one's.
-        await asyncio.wait([batch.task], timeout=WAIT_SHARE * (deadline - calls.now()))
+        give_up_at = calls.now() + WAIT_SHARE * (deadline - calls.now())
+        ends: list[asyncio.Future[Any]] = [batch.task, batch.stalled]
+        await asyncio.wait(ends, timeout=give_up_at - calls.now(), return_when=asyncio.FIRST_COMPLETED)
+        if batch.stalled.done() and not batch.task.done():
+            if keys != batch.keys and (values := await self._try_alone(keys, give_up_at)) is not None:
+                return values
+            await asyncio.wait([batch.task], timeout=give_up_at - calls.now())
         calls.check_open()
         return batch.task.result() if batch.task.done() else None
+
+    async def _try_alone(self, keys: set[bytes], deadline: float) -> Values | None:
+        fence = ReadFence(self._client, (Priority.NONE,))
+        try:
+            is_open = await fence.open(ReadSet(keys), deadline, action=Action.READ_ALONE)
+            return fence.values if is_open and fence.values and await fence.close(deadline) else None
+        finally:
+            fence.release()
 
     async def _run(self, kind: Kind, batch: _Batch, deadline: float) -> Values | None:
         _, priorities = kind
@@ -91,6 +114,8 @@ class SharedReads:
                 batch.failures += 1
                 if batch.is_mixed and batch.failures >= SHORT_ATTEMPTS:
                     return None
+                if fence.wait_seconds > STALL_SECONDS:
+                    resolve(batch.stalled)
                 self._waiting.setdefault(kind, []).append(batch)
         finally:
             fence.release()
