@@ -8,6 +8,7 @@ import pytest
 
 from shardkv.client import AsyncShardClerk, Holder, LockTimeout, ValueTooLarge
 from shardkv.client.coordination import leases
+from shardkv.raft.protocol.space import Space
 from shardkv.state import commands
 from shardkv.wire.kv.frames import HOLD, Limits
 from shardkv.wire.kv.ttl import NUMBERED, UNLESS_CONTENDED, pack_hold, without_contention_flag
@@ -204,6 +205,20 @@ async def test_a_leader_of_the_last_release_gets_few_attempts(group: OneGroup, c
     await asyncio.sleep(leases.OPTIONS.old_leader_seconds)
     await take(clerk)
     assert count_skips(group) > 1
+
+
+@in_world(**ONE_GROUP)
+async def test_a_caller_waits_for_a_taken_lock_although_the_last_release_has_low_disks(world: World) -> None:
+    """Delete in 0.20."""
+    holder, clerk = await warm_clerk(world), await warm_clerk(world)
+    async with holder.lock("a", ttl=100):
+        for process in world.of(1):
+            process.space = Space.LOW
+        await asyncio.sleep(15)
+        queues = (await world.leader(1)).group.lock_queues
+        with mock.patch.object(queues, "_is_contended", return_value=False), pytest.raises(LockTimeout):
+            async with clerk.lock("a", wait=1):
+                pass
 
 
 def test_only_the_flag_is_removed_from_a_hold() -> None:

@@ -6,10 +6,13 @@ from unittest import mock
 import pytest
 
 from shardkv.client.core.commit.participants import VotedResults
-from shardkv.client.errors import OutcomeUnknown
+from shardkv.client.errors import OutcomeUnknown, OutOfSpace
+from shardkv.raft.protocol.space import Space
+from shardkv.server.writes import low_space
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.features import Feature
-from shardkv.wire.kv.transactions import MAX_PREVIOUS_BYTES
+from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.transactions import MAX_PREVIOUS_BYTES, unpack
 from tests.addons.resp.concurrency import spread
 from tests.addons.resp.simulated import record_commits, start_proxy
 from tests.client.txn.fencing import calls_of
@@ -200,3 +203,30 @@ async def test_groups_of_the_previous_level_still_pop_and_execute(world):
         await clerk.atomic().put(LOW, "10").put(HIGH, "20").commit()
         assert await mixed_writes(clerk).execute() == MIXED_RESULTS and not clerk._may_request_reports
         assert await world.clerk().pop(LOW) == b"12" and await clerk.pop(HIGH) == b"210"
+
+
+@in_world(groups=(), **SMALL)
+async def test_a_server_of_the_last_release_still_pops_and_deletes_while_its_disk_is_low(world):
+    """Delete in 0.20."""
+
+    def unpack_as_last_release(packed):
+        body = unpack(packed)
+        if body.report:
+            raise MalformedFrame("an unknown kind of write")
+        return body
+
+    with (
+        older_release(Feature.REPORTS.level - 1),
+        mock.patch.object(low_space, "unpack", unpack_as_last_release),
+    ):
+        await world.join(1, 2)
+        await world.settle()
+        await spread(world)
+        await world.clerk().atomic().put(LOW, "10").put(LOW + "a", "").put(HIGH, "20").commit()
+        for process in world.processes.values():
+            process.space = Space.LOW
+        await asyncio.sleep(15)
+        with pytest.raises(OutOfSpace):
+            await world.clerk().atomic().add(LOW, 1).add(HIGH, 1).execute()
+        assert await world.clerk().pop(LOW) == b"10"
+        assert await world.clerk().atomic().delete(LOW + "a").delete(HIGH).execute() == [1, 1]
