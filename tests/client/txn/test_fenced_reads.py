@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 import pytest
 
@@ -170,6 +171,46 @@ async def test_a_function_that_leaves_its_fence_is_validated_as_usual(world):
 
     assert await timed(clerk.transact(read)) < 0.1, "the commit does not wait for the transaction's own hold"
     assert len(runs) == 3 and await clerk.get(THERE) == b"written"
+
+
+async def follow_moving_pointer(world, clerk, seconds):
+    """Return the durations of the clerk's reads, and of the writes that keep moving the record."""
+    writer = await ready_clerk(world)
+
+    async def read(tx):
+        return await tx.get(THERE + await tx.get(HERE, b"0"))
+
+    async def move(tx):
+        number = await tx.incr(HERE)
+        tx.delete(THERE + b"%d" % (number - 1))
+        tx.put(THERE + b"%d" % number, "record")
+
+    return await asyncio.gather(
+        repeat([partial(clerk.transact, read)], seconds), repeat([partial(writer.transact, move)] * 3, seconds)
+    )
+
+
+@with_two_groups
+async def test_a_reader_whose_keys_vary_does_not_deadlock_with_the_writers_that_it_holds_back(world):
+    reads, writes = await follow_moving_pointer(world, await ready_clerk(world), seconds=2)
+    assert max(reads + writes) < 0.25
+
+
+@with_two_groups
+async def test_a_reader_whose_keys_vary_keeps_its_hold_if_it_may_not_queue(world):
+    clerk, writer = await ready_clerk(world), await ready_clerk(world)
+    clerk._wait_queue.rejects_until.update({1: inf, 2: inf})
+    deny_writes(world, clerk)
+
+    async def read(tx):
+        number = await tx.get(HERE, b"0")
+        await asyncio.sleep(0.02)
+        await tx.get(THERE + number)
+
+    reads, _ = await asyncio.gather(
+        repeat([partial(clerk.transact, read)], 1), repeat([partial(writer.incr, HERE)], 2)
+    )
+    assert max(reads) < 0.5
 
 
 @with_two_groups
