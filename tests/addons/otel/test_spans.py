@@ -598,7 +598,7 @@ def test_a_span_names_the_addresses_of_its_own_clerk(controllers, address, port,
 def test_the_example_of_the_manual_prints_its_span(clerk, traces, monkeypatch):
     page = (ROOT / "docs/addons/tracing.md").read_text(encoding="utf-8")
     example, sample = re.search(
-        r"## Traces.*?```python\n(.*?)```\s*```text\n(.*?)```", page, re.DOTALL
+        r"## Turn tracing on.*?```python\n(.*?)```\s*```text\n(.*?)```", page, re.DOTALL
     ).groups()
     printed = StringIO()  # The exporter's default is the `sys.stdout` of the time of its import.
     monkeypatch.setattr(export, "ConsoleSpanExporter", partial(export.ConsoleSpanExporter, out=printed))
