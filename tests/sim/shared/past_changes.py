@@ -28,7 +28,7 @@ class HistoryListing:
         self._history.counts["changes in the history"] += 1
 
     def on_end(self) -> None:
-        """undo.md: it includes "every write that was acknowledged before the command began"."""
+        """watches.md: it includes "every write that was acknowledged before the command began"."""
         for key, position in self._due.items():
             self._skip_to(key, position + 1)
         if self._missing and self._run.has_all_logs:
