@@ -112,9 +112,9 @@ def decode_config(message: pb.Config) -> Steps[Config]:
 
 
 def groups_from_pb(message: pb.Config) -> Config:
-    """Like `decode_config`, but at once, and with only the number, the groups and their incarnations."""
+    """Like `decode_config`, but at once, and with without the shards."""
     groups = {group.gid: group_from_pb(group) for group in message.groups}
-    return Config(message.num, groups, incarnations=_incarnations_in(message))
+    return Config(message.num, groups, incarnations=_incarnations_in(message), retention=retention_in(message))
 
 
 def _incarnations_in(message: pb.Config) -> dict[int, int]:

@@ -4,8 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-from math import inf
+from functools import cached_property, partial
 from typing import Any
 
 from shardkv.client._async.clerk import AsyncShardClerk
@@ -25,10 +24,13 @@ from shardkv.client.errors import (
     DeadlineExceeded,
     InSeveralGroups,
     OutcomeUnknown,
+    OutOfSpace,
     PermissionDenied,
+    ShardKVError,
     TransactionTooLarge,
 )
 from shardkv.client.low_level.expectations import Expected
+from shardkv.client.low_level.merging import Merging
 from shardkv.client.low_level.reads import Budget, Read, ReadBatch
 from shardkv.client.low_level.transaction import LowLevelTransaction
 from shardkv.client.snapshots.handle import ranges_of_keys
@@ -36,7 +38,7 @@ from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.client.txn.buffer import ReadValidation
 from shardkv.client.txn.read_fences import ReadSet
 from shardkv.wire.kv.frames import DELETE, Status
-from shardkv.wire.kv.separate_writes import ALONE, strip_marks
+from shardkv.wire.kv.separate_writes import ALONE
 from shardkv.wire.kv.transactions import (
     COUNTED_DELETE,
     MAX_DELETES,
@@ -51,7 +53,6 @@ from shardkv.wire.util.tasks import cancel
 
 ARGUMENT_OVERHEAD_BYTES = 64  # An upper bound on the bytes that a TTL and other arguments add to a value.
 WITHDRAWAL_RETRY_SECONDS = 0.02  # A commit can be withdrawn only between two attempts, so the clerk polls.
-LEVEL_RETRY_SECONDS = 5.0  # After a group has rejected separate writes, none are sent for this long.
 TOO_LATE = "its timeout has passed while it waited for earlier commands, or had conflicts with other writes"
 
 Step = tuple[int, bytes, bytes, bool, object]
@@ -71,7 +72,10 @@ class LowLevelClerk(AsyncShardClerk):
 
     short_wait_share: float  # A blocked commit is withdrawn after this share of the timeout.
     max_withdrawn_keys: int  # A commit that writes more keys is never withdrawn.
-    _merges_until = -inf
+
+    @cached_property
+    def merging(self) -> Merging:
+        return Merging()
 
     def transaction(self, *, timeout: float | None = None) -> AsyncTransaction:
         return LowLevelTransaction(self, timeout)
@@ -214,33 +218,62 @@ class LowLevelClerk(AsyncShardClerk):
             raise OutcomeUnknown("the keys were deleted, but the reply that counts them was lost")
         return unpack_absent_keys(votes)
 
+    async def commit_body(self, body: Body, timeout: float) -> bool:
+        """Return whether the expectations held. Even a body without writes goes through the log."""
+        status, _ = await self._send(
+            partial(TransactionOperation, body, max_bytes=self._limits.value_bytes), timeout
+        )
+        return status == Status.OK
+
     async def probe_write(self, key: bytes, timeout: float) -> None:
         """Wait until the key could be written, or raise the error that a write would get.
 
         The expectations of this delete contradict each other, but a server first checks for space and locks.
         """
-        await self._transact(Body(expected=((key, None), (key, b"")), writes=((DELETE, key, b""),)), timeout)
+        await self._transact(_probe_of(key), timeout)
 
     async def _send(self, make_operation: OperationFactory, timeout: float | None) -> tuple[int, bytes]:
         """All commits pass through here.
 
-        A group below `Feature.SEPARATE_WRITES` takes separate writes for malformed, and denies those to a user
-        with prefixes. They are then merged into one transaction. Delete in 0.20.
+        A group below `Feature.SEPARATE_WRITES` rejects separate writes. They then become one transaction if
+        nobody can tell the difference, and otherwise this raises CannotMerge. Delete in 0.20.
         """
         body = make_operation.args[0] if isinstance(make_operation, partial) else None
         if not (isinstance(make_operation, partial) and isinstance(body, Body) and body.has_marks):
             return await self._send_or_withdraw(make_operation, timeout)
-        clock, deadline = self._core.loop.time, self._deadline(timeout)
-        is_known = clock() < self._merges_until
-        if not is_known:
-            with suppress(BadRequest, PermissionDenied):
+        deadline = self._deadline(timeout)
+        if not self.merging.is_needed:
+            try:
                 return await self._send_or_withdraw(make_operation, timeout)
-        merged = replace(body, writes=strip_marks(body.writes)[0])
+            except BadRequest:
+                pass
+            except OutOfSpace, PermissionDenied:
+                if not await self._rejects_separate_writes(body, deadline):
+                    raise
+            await self.merging.on_rejection(self._core)
+        merged = replace(body, writes=self.merging.merged(body.writes))
         make_merged = partial(make_operation.func, merged, **make_operation.keywords)
-        result = await self._send_or_withdraw(make_merged, self._remaining(deadline))
-        if not is_known and result[0] == Status.OK:  # A conflict may have hidden a real denial.
-            self._merges_until = clock() + LEVEL_RETRY_SECONDS
-        return result
+        return await self._send_or_withdraw(make_merged, self._remaining(deadline))
+
+    async def _rejects_separate_writes(self, body: Body, deadline: float) -> bool:
+        """Whether a group of the body rejects a separate delete, but not a plain one.
+
+        A server of 0.18 cannot parse the former. So it denies that to a user with prefixes, and does not accept
+        it on a nearly full disk.
+        """
+
+        async def accepts(probe: Body) -> bool:
+            seconds = min(self._remaining(deadline), self.short_wait_share * self.timeout)
+            with suppress(BadRequest, OutOfSpace, PermissionDenied):
+                await self._send_or_withdraw(partial(TransactionOperation, probe), seconds)
+                return True
+            return False
+
+        for key in {self.locate(key)[1]: key for _, key, _ in body.writes}.values():
+            with suppress(ShardKVError):
+                if not await accepts(_probe_of(key, ALONE)) and await accepts(_probe_of(key)):
+                    return True
+        return False
 
     async def _send_or_withdraw(
         self, make_operation: OperationFactory, timeout: float | None
@@ -271,3 +304,7 @@ class LowLevelClerk(AsyncShardClerk):
             return await super()._send(make_watched, timeout)
         finally:
             cancel(timer)
+
+
+def _probe_of(key: bytes, mark: int = 0) -> Body:
+    return Body(expected=((key, None), (key, b"")), writes=((DELETE | mark, key, b""),))

@@ -113,6 +113,7 @@ PERMITTED = {
         "client/internal.py",
         "client/low_level/clerk.py",
         "client/low_level/expectations.py",
+        "client/low_level/merging.py",
         "client/low_level/reads.py",
         "client/low_level/transaction.py",
         "shardctrler/shard_map.py",

@@ -4,18 +4,14 @@ import asyncio
 from collections import defaultdict
 from itertools import batched, count
 from random import Random
-from unittest import mock
 
 import pytest
 
-from shardkv import PermissionDenied, UndoConflict
-from shardkv.client.low_level.clerk import LEVEL_RETRY_SECONDS
+from shardkv import UndoConflict
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.wire.kv.features import LEVEL, Feature
-from shardkv.wire.kv.frames import Status
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv.wire.kv.transactions import PREPARES
-from shardkv_addons.resp.work import put
 from tests.addons.resp.concurrency import alongside, spread
 from tests.addons.resp.simulated import (
     intercept_commits,
@@ -95,26 +91,30 @@ MIXES = {
 @pytest.mark.parametrize("seed", cases(range(5), fast=1))
 @pytest.mark.parametrize("letters", ["bch", "bhz"])
 @pytest.mark.parametrize("mix", MIXES)
-def test_a_pipeline_has_the_same_replies_events_and_history_as_its_commands_one_by_one(mix, letters, seed):
+@pytest.mark.parametrize(("level", "retained"), [(LEVEL, "0/"), (MIN_LEVEL, "0/b")])
+def test_a_pipeline_has_the_same_replies_events_and_history_as_its_commands_one_by_one(
+    level, retained, mix, letters, seed
+):
     rng = Random(seed)
     requests = [MIXES[mix](rng, list(letters)) for _ in range(60)]
     observations = []
 
     async def observe(world, batches):
-        client, since = (await start(world)).connect(), await quiet_moment(world)
+        client, since = (await start(world, retained.encode())).connect(), await quiet_moment(world)
 
         async def send():
             return [reply for batch in batches for reply in await client.pipeline(batch)]
 
         replies, events = await watched(world, send())
         history = defaultdict(list)
-        async for change in world.clerk().history("0/", since=since):
+        async for change in world.clerk().history(retained, since=since):
             history[change.key].append((change.previous, change.value))
         ttls = [round(await client("TTL", key), -2) for key in letters]
         observations.append((replies, events, history, ttls))
 
     for batches in requests, [[command for request in requests for command in request]]:
-        in_two_groups(lambda world, batches=batches: observe(world, batches))()
+        with older_release(level):
+            in_two_groups(lambda world, batches=batches: observe(world, batches))()
     assert observations[0] == observations[1]
 
 
@@ -191,37 +191,6 @@ async def test_a_period_that_begins_between_the_votes_has_the_later_writes_of_ea
     assert [change.value for change in changes if change.key == b"0/b"] == [b"1", b"2"]
     await clerk.undo("0/", since=since)
     assert await proxy.connect()("MGET", *"bcz") == [None] * 3
-
-
-def test_groups_of_the_previous_level_take_pipelines_at_full_speed_until_they_rise():
-    async def scenario(world):
-        with older_release(Feature.SEPARATE_WRITES.level - 1):
-            await world.join(1, 2)
-            await world.settle()
-            client = (await start(world, retained=None)).connect()
-            for keys in "bc", "bz":
-                began = now()
-                replies = await client.pipeline([["INCR", key] for key in keys] * 500)
-                assert len(replies) / (now() - began) > 10_000
-            assert await client("MGET", *"bcz") == [b"1000", b"500", b"500"]
-        for gid in 1, 2:
-            await world._dialer.call((await world.leader(gid)).address, "kv.raise_level", b"%d" % LEVEL, 5.0)
-        await asyncio.sleep(LEVEL_RETRY_SECONDS)
-        _, events = await watched(world, client.pipeline([["SET", "b", 1], ["SET", "b", 2]]))
-        assert events == {b"0/b": [b"1", b"2"]}
-
-    in_world(groups=(), shards=1, controllers=1, replicas=1)(scenario)()
-
-
-@in_two_groups
-async def test_a_denial_that_is_followed_by_a_conflict_does_not_make_the_proxy_merge_writes(world):
-    """Across groups, the first answer decides whether a commit is denied or has a conflict."""
-    proxy = await start(world, retained=None)
-    client, answers = proxy.connect(), [PermissionDenied("no"), (Status.CAS_FAILED, b"")]
-    with mock.patch.object(proxy.clerk, "_send_or_withdraw", side_effect=answers):
-        await proxy.clerk.commit_blind([put(b"0/b", b""), put(b"0/z", b"")], [(b"0/b", b"")], are_separate=True)
-    _, events = await watched(world, client.pipeline([["SET", "b", number] for number in range(4)]))
-    assert events == {b"0/b": [b"0", b"1", b"2", b"3"]}
 
 
 # ---- Groups that a pipeline only reads

@@ -151,7 +151,9 @@ def unpack_as_before(packed):
 
 @pytest.mark.usefixtures("few_deletes")
 @pytest.mark.parametrize("is_low", [False, True])
-def test_groups_of_the_previous_release_still_take_a_large_transaction_of_deletes(is_low, monkeypatch):
+def test_groups_of_the_previous_release_refuse_a_transaction_of_deletes_that_would_need_pieces(
+    is_low, monkeypatch
+):
     monkeypatch.setattr("shardkv.server.writes.low_space.unpack", unpack_as_before)
 
     @in_world(groups=(), shards=1, controllers=1, replicas=1)
@@ -160,9 +162,13 @@ def test_groups_of_the_previous_release_still_take_a_large_transaction_of_delete
             await world.join(1, 2)
             await world.settle()
             client = (await start_with_keys(world))[0].connect()
+            await client.pipeline([["SET", key, 1] for key in MANY])
             for gid in (1, 2) if is_low else ():
                 world.set_space(await world.leader(gid), Space.LOW)
             await asyncio.sleep(5)
-            assert await delete_each(client, ["b0", *MANY, "z0"]) == [1, *[0] * 300, 1]
+            reply = await delete_each(client, ["b0", *MANY, "z0"])
+            assert kind_of(reply) == "-ERR" and "shardkv admin raise-level" in reply
+            assert await client("EXISTS", "b0", *MANY, "z0") == 302
+            assert await delete_each(client, ["b0", *MANY[:200], "z0"]) == [1] * 202
 
     scenario()

@@ -12,6 +12,7 @@ from random import Random
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.replica import LEASE_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.wire.kv.features import LEVEL, MIN_LEVEL
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
 from tests.sim.cluster.entrance import Entrance
@@ -19,6 +20,7 @@ from tests.sim.environment.network import NetworkFaults
 from tests.sim.faults.holds import Place
 from tests.sim.faults.limits import draw_migration_options
 from tests.sim.faults.slow_parts import vary_read_speeds
+from tests.sim.nodes.machine import older_release
 from tests.sim.processes import Process, Settings
 from tests.sim.seeds import run_command
 from tests.sim.shared import checker
@@ -203,6 +205,11 @@ async def _wait_for_expiry_and_watches(world: World, run: Run, callers: Callers)
         await asyncio.sleep(1.0)
 
 
+def level_of(seed: int) -> int:
+    """Every seventh seed stays at the feature level of the previous release, with the same model."""
+    return MIN_LEVEL if seed % 7 == 6 else LEVEL
+
+
 def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
     history = History()
@@ -212,6 +219,7 @@ def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
         recording_early_proposals() as early_proposals,
         counting_shared_commands(history),
         small_limits(seed),
+        older_release(level_of(seed)),
         simulated_time_of_day(),
     ):
         counts = loop.run(scenario(seed, history, steps), limit=LIMIT_SECONDS, seed=seed)
