@@ -9,6 +9,7 @@ from typing import Any
 
 from shardkv.client._async.clerk import AsyncShardClerk
 from shardkv.client._async.snapshots import AsyncSnapshot
+from shardkv.client._async.transactions import OPTIMISTIC_READS as OPTIMISTIC_READS
 from shardkv.client._async.transactions import AsyncTransaction
 from shardkv.client.core.operations import (
     READ_TRAFFIC,
@@ -33,8 +34,10 @@ from shardkv.client.low_level.expectations import Expected
 from shardkv.client.low_level.merging import Merging
 from shardkv.client.low_level.reads import Budget, Read, ReadBatch
 from shardkv.client.low_level.transaction import LowLevelTransaction
+from shardkv.client.snapshots.calls import NO_SNAPSHOT as NO_SNAPSHOT
 from shardkv.client.snapshots.handle import ranges_of_keys
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
+from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS as DEFAULT_ATTEMPTS
 from shardkv.client.txn.buffer import ReadValidation
 from shardkv.client.txn.read_fences import ReadSet
 from shardkv.wire.kv.frames import DELETE, Status
