@@ -108,19 +108,19 @@ def test_the_change_buffer_counts_only_the_keys_of_a_large_page():
     assert buffer._bytes - before == entry_bytes + 20 * (CHANGE_OVERHEAD_BYTES + len(KEYS[0]))
 
 
-@pytest.mark.parametrize(("count", "touches_absent_keys"), [(4, False), (5, True)])
-def test_a_page_touches_its_keys_and_only_a_large_one_those_between(count, touches_absent_keys):
+@pytest.mark.parametrize("count", [4, 5, 20])
+def test_a_page_touches_its_keys_and_none_between(count):
     groups = fill(Groups(LEVEL))
     ring = groups.machine(1).touches
     before = ring.position
     delete_page(groups, count, start=KEYS[1])
     assert [key for key in KEYS if not ring.is_untouched(key, before)] == KEYS[1 : count + 1]
-    assert ring.is_untouched(KEYS[1] + b"x", before) != touches_absent_keys
+    assert all(ring.is_untouched(key + suffix, before) for key in KEYS for suffix in (b"\0", b"x"))
     assert all(ring.is_untouched(key, ring.position) for key in KEYS)
 
 
 def test_replicas_agree_on_the_last_touched_ranges_however_they_batch_and_restart(monkeypatch):
-    monkeypatch.setattr(touches, "RANGES", 3)
+    monkeypatch.setattr(touches, "RANGE_KEYS", 15)
     groups = Groups(LEVEL)
     machine = groups.machine(1)
     positions = [machine.touches.position]
@@ -132,6 +132,6 @@ def test_replicas_agree_on_the_last_touched_ranges_however_they_batch_and_restar
         assert list(batched.engine.scan(b"r", b"s")) == list(machine.engine.scan(b"r", b"s"))
         for ring in (machine.touches, ShardMachine(1, batched.engine).touches):
             for at, position in enumerate(positions):
-                touched = KEYS if done - at >= touches.RANGES else KEYS[5 * at : 5 * done]
+                touched = KEYS if done - at >= 3 else KEYS[5 * at : 5 * done]
                 assert [key for key in KEYS if not ring.is_untouched(key, position)] == touched
-    assert len(list(machine.engine.scan(*layout.ALL_TOUCHED_RANGES))) == touches.RANGES
+    assert len(list(machine.engine.scan(*layout.ALL_TOUCHED_RANGES))) == 3

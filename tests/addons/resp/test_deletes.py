@@ -172,3 +172,21 @@ def test_groups_of_the_previous_release_refuse_a_transaction_of_deletes_that_wou
             assert await delete_each(client, ["b0", *MANY[:200], "z0"]) == [1] * 202
 
     scenario()
+
+
+# ---- Range deletions
+
+
+@pytest.mark.parametrize("has_existed", [False, True])
+@in_two_groups
+async def test_a_large_range_deletion_fails_the_watch_of_an_absent_key_only_if_it_has_deleted_that(
+    world, *, has_existed
+):
+    proxy, other = await start_proxy(world), world.clerk()
+    client = proxy.connect()
+    await client.pipeline([["SET", f"b{number}", "v"] for number in range(1500)])
+    assert await client("WATCH", "b5x") == "+OK"
+    if has_existed:
+        await other.put("0/b5x", "v")
+    assert await other.delete_prefix("0/b") == 1500 + has_existed
+    assert (await client.pipeline(multi(["SET", "b5x", 1])))[-1] == ("*-1" if has_existed else ["+OK"])
