@@ -31,7 +31,7 @@ A *gid* is a group's id. A *configuration* is a numbered version of the shard ma
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
@@ -102,11 +102,16 @@ class Survey:
     def close(self) -> None:
         cancel(*self._tasks.values())
 
-    async def follow_trail(self) -> Trail:
-        """Raises Retriable if some keys are between two groups."""
+    async def follow_trail(self, listed_upto: Mapping[Gid, int] | None = None) -> Trail:
+        """Raises Retriable if some keys are between two groups.
+
+        `listed_upto` has the last entries of an earlier listing, which the caller continues. That listing has
+        dealt with the sources of the arrivals up to those entries, so the trail does not wait for them again.
+        """
         tenures = await self._current_tenures()
         while tenures:  # This ends, because the epochs fall with each step.
-            tenures += await self._visit(tenures.pop())
+            tenure = tenures.pop()
+            tenures += await self._visit(tenure, (listed_upto or {}).get(tenure.gid, 0))
         return self._trail
 
     async def present_ms(self) -> int:
@@ -164,7 +169,7 @@ class Survey:
             raise Retriable(MIGRATING)
         await self._wait(task for task in self._tasks.values() if not task.done())
 
-    async def _visit(self, tenure: _Tenure) -> list[_Tenure]:
+    async def _visit(self, tenure: _Tenure, listed_upto: int) -> list[_Tenure]:
         """Add a tenure to the trail, and return those just before it that reach into the period."""
         gid = tenure.gid
         summary = await self._summary(gid)
@@ -188,7 +193,7 @@ class Survey:
                 self._add_holder(gid, arrival.entry - 1)
                 if covered_from_ms > arrival.wall_ms:
                     self._add_gap(gid, covered_from_ms)
-                if await self._leads_to_source(gid, arrival):
+                if arrival.entry > listed_upto and await self._leads_to_source(gid, arrival):
                     arrived_keys = KeyRanges.of(keys.clip(*arrival.span))
                     earlier.append(_Tenure(arrival.source, arrived_keys, arrival.epoch))
                 keys = _without(keys, arrival.span)

@@ -74,7 +74,7 @@ class UndoPager(HistoryPager):
         self._newest_date = self._since  # The latest date of a listed change, except for those after `until`.
         self._transactions: list[LoggedTransaction] = []
         self._read_upto: dict[Gid, int] = {}  # The last entry of each log that was read completely.
-        self._is_resumed = False
+        self._first_cut: dict[Gid, int] | None = None  # The same at the first `resume`, or None before that.
 
     def resume(self) -> None:
         """Let a finished listing continue with the changes that the groups have applied since its end.
@@ -83,7 +83,10 @@ class UndoPager(HistoryPager):
         """
         assert self.is_done
         self._logs = None
-        self._is_resumed = self._allows_gaps = True
+        self._allows_gaps = True
+        # Later listings end at no consistent cut, so they may have a migration without its source's changes.
+        if self._first_cut is None:
+            self._first_cut = dict(self._read_upto)
 
     def take_transactions(self) -> list[LoggedTransaction]:
         """The transactions of the pages that were read since the last call."""
@@ -127,12 +130,12 @@ class UndoPager(HistoryPager):
         return to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
 
     async def _plan_with(self, config: Config, min_num: int, calls: GroupCalls, deadline: float) -> Plan:
-        if not self._is_resumed:
+        if self._first_cut is None:
             return await super()._plan_with(config, min_num, calls, deadline)
         # Newer changes are only spared, and never reverted. So they need no consistent cut, and pause no write.
         request = self._first_request(config, min_num)
         with closing(Survey(calls, config, request, deadline)) as survey:
-            trail = await survey.follow_trail()
+            trail = await survey.follow_trail(self._first_cut)
         requests = {
             gid: request._replace(after=self._read_upto.get(gid, summary.after), through=summary.through)
             for gid, summary in trail.summaries.items()

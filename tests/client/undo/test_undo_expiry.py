@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from shardkv import UndoConflict
+from shardkv.client.change_history.survey import CLOCK_CHECK_SECONDS
 from shardkv.client.undo import plan
 from shardkv.state import change_rows
 from tests.client.undo.undoing import begin_with_equal_clocks, now, one_group, outcomes, retaining, stored
@@ -140,3 +141,36 @@ async def test_an_undo_can_be_repeated_after_an_outage_has_paused_the_restored_t
     await clerk.put("c", "good", ttl=100)
     with pytest.raises(UndoConflict, match=r"3 keys \('a', 'b', 'c'\)"):
         await clerk.undo("", **period)
+
+
+@pytest.mark.parametrize("source", ["dies before", "dies during", "has left"])
+@mock.patch.object(plan, "PAGE_KEYS", 2)
+@three_groups
+async def test_vanished_keys_do_not_make_an_undo_wait_for_their_former_group(world, *, source):
+    clerk, since = await begin_with_equal_clocks(world)
+    await move(world, b"z", 3)
+    if source == "has left":
+        await world.leave(2)
+        await world.settle()
+    if source == "dies before":  # The move must then precede the period.
+        await asyncio.sleep(5)
+        since = await now(world)
+    keys = [f"z{number}" for number in range(10)]
+    for key in keys:
+        await clerk.put(key, "bad")
+    (former,) = world.of(2)
+    if source != "dies during":
+        world.kill(former, power=True)
+    loop, began_at = asyncio.get_running_loop(), []
+
+    async def delete_a_key_of_each_page():
+        if source == "dies during":
+            world.kill(former, power=True)
+        for key in keys[::2]:
+            await clerk.delete(key)
+        began_at.append(loop.time())
+
+    with interrupted(clerk, MOMENTS[0], delete_a_key_of_each_page):
+        result = await clerk.undo("z", since=since, partial=True, timeout=30)
+    assert outcomes(result) == {"deleted": " ".join(keys[1::2]), "unchanged": " ".join(keys[::2])}
+    assert loop.time() - began_at[0] < CLOCK_CHECK_SECONDS
