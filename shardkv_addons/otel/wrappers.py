@@ -4,6 +4,7 @@ Only the application's own calls get a span, and the call stack shows which thos
 would be inherited by callbacks, signal handlers and tasks, and an interruption could leave it set.
 """
 
+import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import aclosing, closing
 from contextvars import copy_context
@@ -76,7 +77,10 @@ def wrap_eager(method: Function, tracing: Tracing, make_call: MakeCall) -> Funct
         coroutine = method(instance, *args, **kwargs)
         if not _needs_span(tracing, currentframe()):
             return coroutine
-        return _await(partial(make_call, instance, args, kwargs), coroutine)
+        outer = _await(partial(make_call, instance, args, kwargs), coroutine)
+        # If that is cancelled or closed before it starts, Python would warn that `coroutine` was never awaited.
+        weakref.finalize(outer, coroutine.close).atexit = False
+        return outer
 
     return markcoroutinefunction(wraps(method)(traced))
 

@@ -113,6 +113,19 @@ def test_a_traced_call_with_within_adds_its_write_although_it_is_not_awaited(tra
     add_a_job_without_await()
 
 
+@against_one_group
+async def cancel_a_put_before_it_starts(group, clerk):
+    putting = asyncio.create_task(clerk.queue("q").put("job"))
+    putting.cancel()
+    await asyncio.wait([putting])
+
+
+def test_a_traced_put_that_is_cancelled_before_it_starts_causes_no_warning(traces, recwarn):
+    cancel_a_put_before_it_starts()
+    gc.collect()
+    assert not [str(each.message) for each in recwarn if "never awaited" in str(each.message)]
+
+
 def test_a_batch_has_its_size_from_two_writes_on(clerk, traces):
     for size in (1, 2):
         with clerk.namespace("n/").batch() as batch:
