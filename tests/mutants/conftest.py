@@ -5,6 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.mutants.planting import MISFITS
+
 
 @pytest.fixture(autouse=True)
 def reject_broken_patches(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
@@ -13,7 +15,7 @@ def reject_broken_patches(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     errors: list[str] = []
 
     def record(loop: asyncio.BaseEventLoop, context: dict[str, object]) -> None:
-        if isinstance(context.get("exception"), TypeError | AttributeError | NameError):
+        if isinstance(context.get("exception"), MISFITS):
             errors.append(repr(context["exception"]))
         original(loop, context)
 

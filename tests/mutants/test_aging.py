@@ -1,4 +1,9 @@
-"""The census of `tests/aging/` finds each bug that makes an old cluster costly."""
+"""The census of `tests/aging/` finds each bug that makes an old cluster costly.
+
+`tests/aging/test_census.py` runs each of these scenarios without a bug, and no count may grow there.
+"""
+
+from contextvars import Context
 
 import pytest
 
@@ -22,4 +27,5 @@ MUTANTS = [
 @pytest.mark.parametrize(("mutant", "scenario", "count"), MUTANTS)
 def test_the_growth_is_found(mutant, scenario, count, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
-    assert count in find_growth(scenario)
+    # As in the run without a bug, the tasks must not inherit the context variables of earlier tests.
+    assert count in Context().run(find_growth, scenario)

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.mutants import backups
+from tests.mutants.planting import find
 from tests.sim.soaks import backup_soak
 
 pytestmark = pytest.mark.soak
@@ -30,8 +31,6 @@ VIOLATION = r"^(restore of|the archive has stopped advancing|a window went back)
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("mutant", "first"), MUTANTS, ids=[mutant.__name__ for mutant, _ in MUTANTS])
-def test_the_bug_is_found(mutant, first, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
+def test_the_bug_is_found(mutant, first) -> None:
     seeds = [first + number * len(backup_soak.PROFILES) for number in range(MAX_SEEDS)]
-    with pytest.raises(AssertionError, match=VIOLATION):
-        list(map(backup_soak.run_seed, seeds))
+    find(mutant, backup_soak.run_seed, seeds, pytest.RaisesExc(AssertionError, match=VIOLATION))

@@ -1,10 +1,13 @@
 """The liveness mode finds each planted outage, in a cell that passes without it."""
 
+from functools import partial
+
 import pytest
 
 from tests.majority.liveness import cells, long_cells, soak
 from tests.majority.liveness.timers import DEFAULT_TIMERS
 from tests.mutants import liveness
+from tests.mutants.planting import find
 from tests.sim.workloads.timeouts import LateCall
 
 pytestmark = pytest.mark.costly
@@ -54,20 +57,20 @@ MUTANTS = [
 
 
 @pytest.mark.parametrize(("mutant", "cell", "outage"), MUTANTS, ids=[each[0].__name__ for each in MUTANTS])
-def test_the_outage_is_found(mutant, cell, outage, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
-    with pytest.raises(soak.Unavailability, match=outage):
-        soak.run_seed(0, cell, has_nodes=cell in cells.ON_NODES)
+def test_the_outage_is_found(mutant, cell, outage) -> None:
+    scenario = partial(soak.run_seed, disturb=cell, has_nodes=cell in cells.ON_NODES)
+    find(mutant, scenario, violation=pytest.RaisesExc(soak.Unavailability, match=outage))
 
 
-def test_the_load_that_never_times_out_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    liveness.a_redirect_counts_as_the_progress_of_a_load(monkeypatch)
-    with pytest.raises(LateCall, match="LoadWrite"):
-        # With this seed, a late redirect extends the deadline by more than the check's slack.
-        soak.run_seed(1, cells.source_that_loses_its_majority_during_the_copy)
+def test_the_load_that_never_times_out_is_found() -> None:
+    scenario = partial(soak.run_seed, disturb=cells.source_that_loses_its_majority_during_the_copy)
+    # In some seeds, a late redirect extends the deadline by more than the check's slack.
+    violation = pytest.RaisesExc(LateCall, match="LoadWrite")
+    find(liveness.a_redirect_counts_as_the_progress_of_a_load, scenario, range(1, 13), violation)
 
 
 def test_the_timer_that_writes_to_a_full_disk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This run is long, and `tests/majority/liveness/test_liveness.py` makes the same one without the bug."""
     liveness.log_aging_flushes_to_a_full_disk(monkeypatch)
     with pytest.raises(soak.Unavailability, match="written to its FULL disk"):
         soak.run_seed(0, long_cells.full_disks_at_rest, outlast=DEFAULT_TIMERS)

@@ -3,8 +3,8 @@
 A mutant (in the files beside this one) is a small patch of the production code. `walk` runs it against the
 seeds of one scenario (random walks over bare Raft cores, a group, a cluster and so on) until one fails. If that
 takes more seeds than the bound, the simulation is too weak. `invariant` is for bugs whose order of events is
-too rare for random walks: one named test has to fail. `python -m tests.mutants.test_mutants` prints how many
-seeds each mutant took, and the `first_seed` with which it takes only one.
+too rare for random walks: one named test has to fail. The same seed or test must pass without the bug.
+`python -m tests.mutants.test_mutants` prints the `first_seed` with which each mutant takes only one seed.
 """
 
 import inspect
@@ -43,6 +43,7 @@ from tests.mutants import (
     transactions,
     watches,
 )
+from tests.mutants.planting import Patch, Scenario, Survived, find
 from tests.raft import (
     test_clocks,
     test_disk_hangs,
@@ -79,9 +80,6 @@ from tests.state import (
 )
 from tests.state import test_transactions_moving as moving
 from tests.storage import test_checkpoints, test_engines, test_rocks
-
-Patch = Callable[[pytest.MonkeyPatch], None]
-Scenario = Callable[[int], None]
 
 # ---- Scenarios for random walks
 
@@ -198,7 +196,7 @@ MUTANTS: dict[Patch, Finder] = {
     raft.votes_for_everybody: walk(raft_orders, 1000),
     raft.compares_lengths_before_terms: walk(raft_orders, 1000, first_seed=12),
     raft.votes_for_shorter_logs: walk(raft_orders, 1000),
-    raft.commits_older_terms_by_counting: walk(raft_orders, 1000, first_seed=543),
+    raft.commits_older_terms_by_counting: walk(raft_orders, 1000, first_seed=551),
     raft.counts_itself_before_the_sync: walk(raft_orders, 1000, first_seed=6),
     raft.a_snapshot_rolls_back: invariant(
         test_snapshots.test_a_snapshot_that_the_log_overtook_during_verification_is_not_installed
@@ -278,7 +276,7 @@ MUTANTS: dict[Patch, Finder] = {
     ),
     reads.a_joint_membership_is_skipped: walk(raft_orders, 1000, first_seed=29),
     reads.a_membership_holds_only_once_it_is_committed: walk(raft_orders, 1000, first_seed=24),
-    reads.a_lost_disk_comes_back_as_if_nothing_was_lost: walk(cluster_scenario, 60),
+    reads.a_lost_disk_comes_back_as_if_nothing_was_lost: walk(cluster_scenario, 60, first_seed=2),
     reads.joint_reads_need_only_one_majority: invariant(
         test_leases_and_quorums.test_a_read_under_joint_consensus_needs_both_majorities, (4, 5)
     ),
@@ -295,9 +293,9 @@ MUTANTS: dict[Patch, Finder] = {
     reads.a_restore_forgets_the_memberships_of_the_kept_suffix: walk(raft_orders, 1000, first_seed=39),
     # ---- Shards
     shards.serves_before_its_join_is_registered: walk(lost_groups_scenario, 20),
-    shards.any_incarnation_may_register_a_join: walk(lost_groups_scenario, 20),
-    shards.learns_configurations_from_before_its_join: walk(lost_groups_scenario, 20),
-    shards.another_incarnation_replies_to_a_pull: walk(lost_groups_scenario, 40),
+    shards.any_incarnation_may_register_a_join: walk(lost_groups_scenario, 20, first_seed=1),
+    shards.learns_configurations_from_before_its_join: walk(lost_groups_scenario, 20, first_seed=1),
+    shards.another_incarnation_replies_to_a_pull: walk(lost_groups_scenario, 40, first_seed=3),
     shards.a_retry_is_a_new_write: invariant(
         test_order_of_writes.test_a_retry_keeps_its_number_if_the_first_attempt_may_have_been_applied
     ),
@@ -560,26 +558,11 @@ RARE: dict[Patch, Callable[[], None]] = {
 }
 
 
-class BrokenMutant(AssertionError):
-    """The patch itself fails, so it proves nothing."""
-
-
-def seeds_until_found(mutant: Patch) -> int | None:
-    """The number of seeds until the mutant was found; None if it survived all of them."""
+def seed_that_finds(mutant: Patch) -> int:
     finder = MUTANTS[mutant]
-    with loop.logging_disabled(), pytest.MonkeyPatch.context() as patch:
-        mutant(patch)
-        for tried in range(finder.max_seeds):
-            seed = (finder.first_seed + tried) % finder.max_seeds
-            try:
-                finder.scenario(seed)
-            except (TypeError, AttributeError, NameError) as error:
-                # The patch no longer fits the production code, so the bug was never planted.
-                raise BrokenMutant(f"{mutant.__name__}, seed {seed}: {error!r}") from error
-            except Exception, pytest.fail.Exception:
-                # An assertion failed, a history was wrong, or the cluster did not converge.
-                return tried + 1
-    return None
+    seeds = [(finder.first_seed + tried) % finder.max_seeds for tried in range(finder.max_seeds)]
+    with loop.logging_disabled():
+        return find(mutant, finder.scenario, seeds)
 
 
 # A mutant that whole clusters have to find, or an order that is rare, takes minutes: `make mutants` plants
@@ -600,17 +583,12 @@ CASES = [
 @pytest.mark.parametrize("mutant", CASES)
 @pytest.mark.timeout(1200)
 def test_the_mutant_is_found(mutant: Patch) -> None:
-    found = seeds_until_found(mutant)
-    assert found is not None, f"{mutant.__name__} survived {MUTANTS[mutant].max_seeds} seeds"
+    seed_that_finds(mutant)
 
 
 @pytest.mark.parametrize("mutant", RARE, ids=lambda mutant: mutant.__name__)
-def test_its_own_test_finds_the_rare_mutant(mutant: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
-    test = RARE[mutant]
-    test()
-    mutant(monkeypatch)
-    with pytest.raises(AssertionError):
-        test()
+def test_its_own_test_finds_the_rare_mutant(mutant: Patch) -> None:
+    find(mutant, invariant(RARE[mutant]).scenario, violation=pytest.RaisesExc(AssertionError))
 
 
 @pytest.mark.costly
@@ -621,8 +599,9 @@ def test_the_lost_groups_scenario_passes_without_a_mutant() -> None:
 
 
 if __name__ == "__main__":
-    for each, finder in MUTANTS.items():
+    for each in MUTANTS:
         if each.__name__ in sys.argv or not sys.argv[1:]:
-            took = seeds_until_found(each)
-            seed = took and f"{took}, first_seed={(finder.first_seed + took - 1) % finder.max_seeds}"
-            print(f"{each.__name__}: {seed or 'SURVIVED'}", flush=True)
+            try:
+                print(f"{each.__name__}: first_seed={seed_that_finds(each)}", flush=True)
+            except Survived:
+                print(f"{each.__name__}: SURVIVED", flush=True)

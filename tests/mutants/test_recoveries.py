@@ -3,6 +3,7 @@
 import pytest
 
 from tests.mutants import recoveries
+from tests.mutants.planting import find
 from tests.sim.soaks import disaster_soak
 
 SEEDS = range(0, 600, 6)  # These seeds aim at a migration, and have no archiver.
@@ -19,14 +20,6 @@ MUTANTS = [
 @pytest.mark.soak
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("mutant", "violation", "first_seed"), MUTANTS)
-def test_the_fault_is_found(mutant, violation, first_seed, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
-    other_violations = []
-    for seed in (first_seed, *SEEDS):
-        try:
-            disaster_soak.run_seed(seed)
-        except AssertionError as error:
-            if violation in str(error):
-                return
-            other_violations.append(error)
-    pytest.fail(f"no seed reported {violation!r}; other checks found {other_violations}")
+def test_the_fault_is_found(mutant, violation, first_seed) -> None:
+    expected = pytest.RaisesExc(AssertionError, match=violation)
+    find(mutant, disaster_soak.run_seed, (first_seed, *SEEDS), expected, skipping=(AssertionError,))

@@ -4,6 +4,7 @@ import pytest
 
 from tests.helpers.cases import cases
 from tests.mutants import versions
+from tests.mutants.planting import find
 from tests.sim.soaks import version_soak
 from tests.sim.workloads.versions import ConditionIgnored, NotExactlyOnce, VersionFell
 
@@ -24,15 +25,5 @@ MUTANTS = [
 @pytest.mark.costly
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("mutant", "violation"), cases(MUTANTS, fast=1))
-def test_the_violation_is_found(mutant, violation, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
-    # A seed ends at its first violation, and a mutant may also break another rule.
-    other_violations = []
-    for seed in SEEDS:
-        try:
-            version_soak.run_seed(seed)
-        except violation:
-            return
-        except AssertionError as error:
-            other_violations.append(error)
-    pytest.fail(f"no seed raised {violation.__name__}; other checks found {other_violations}")
+def test_the_violation_is_found(mutant, violation) -> None:
+    find(mutant, version_soak.run_seed, SEEDS, pytest.RaisesExc(violation), skipping=(AssertionError,))
