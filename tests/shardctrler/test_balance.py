@@ -6,7 +6,7 @@ are here too. Each is a known mistake of other balancers, and one of these tests
 
 from array import array
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from random import Random
 
 import pytest
@@ -23,6 +23,7 @@ from shardkv.state import shard_load as measured
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import NO_SESSION, SCAN_OP, Section
 from tests.helpers.cases import cases
+from tests.mutants.planting import find
 from tests.shardctrler.load_reports import HOUR, MB
 from tests.sim.models.balance_model import START_MS, BalanceModel, Load
 
@@ -92,16 +93,28 @@ def a_pause_merges_nothing() -> None:
     assert not [act for _, act in model.acts if act.kind == "merge"]
 
 
-def a_hot_range_walks(hours: int = 30, rounds: float = 1.0) -> None:
-    """The hot range walks through the whole key space. The model asserts that no keys come back within half an
-    hour.
+def walk_a_hot_range(hours: int, rounds: float) -> Iterator[tuple[BalanceModel, Load]]:
+    """Let a hot range walk through the key space, and yield after each tenth of an hour.
+
+    The model asserts that no keys come back within half an hour.
     """
     model = BalanceModel(4, 4, seconds=20, sampled=96, held=lambda low, high: int((high - low) * 2048 * MB))
-    uneven, max_shards = 0, 0
     for tenth in range(hours * 10):
         at = tenth / (hours * 10) * rounds
         load = Load(lambda rng, at=at: at + 0.05 * rng.random() if rng.random() < 0.8 else rng.random())  # type: ignore[misc]
         model.run(load, 360)
+        yield model, load
+
+
+def no_keys_come_back_behind_a_fast_hot_range() -> None:
+    """The range returns every two hours. That is too fast for the bounds of `a_hot_range_walks`."""
+    list(walk_a_hot_range(6, rounds=3.0))
+
+
+def a_hot_range_walks(hours: int) -> None:
+    """The hot range needs 30 hours for the whole key space."""
+    uneven, max_shards = 0, 0
+    for tenth, (model, load) in enumerate(walk_a_hot_range(hours, rounds=hours / 30)):
         uneven += max(model.shares(load)) > 2
         max_shards = max(max_shards, len(model.config.by_id))
         if tenth > 10:
@@ -168,7 +181,7 @@ def test_shards_that_were_hot_recently_are_not_merged() -> None:
 
 @pytest.mark.parametrize("hours", cases([6, 30], fast=1))
 def test_a_hot_range_walks_through_the_key_space_for_hours(hours: int) -> None:
-    a_hot_range_walks(hours, rounds=hours / 30)
+    a_hot_range_walks(hours)
 
 
 # ---- Mutants, each of which one of the scenarios finds
@@ -234,7 +247,7 @@ MUTANTS: dict[Callable[[pytest.MonkeyPatch], None], Callable[[], None]] = {
     split_at_a_boundary: a_new_cluster_spreads_its_load,
     merge_of_the_hot: a_pause_merges_nothing,
     no_wait_for_a_group_to_settle: a_new_cluster_spreads_its_load,
-    a_balancer_without_memory: lambda: a_hot_range_walks(6, 3.0),
+    a_balancer_without_memory: no_keys_come_back_behind_a_fast_hot_range,
     scans_load_their_first_key: scans_of_all_keys_can_be_cut,
 }
 
@@ -244,9 +257,5 @@ def test_scans_are_sampled_up_to_the_last_key_read() -> None:
 
 
 @pytest.mark.parametrize("mutant", cases(MUTANTS, fast=1), ids=lambda mutant: mutant.__name__)
-def test_a_mutant_is_found(
-    mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mutant(monkeypatch)
-    with pytest.raises((AssertionError, AdminRejection)):
-        MUTANTS[mutant]()
+def test_a_mutant_is_found(mutant: Callable[[pytest.MonkeyPatch], None]) -> None:
+    find(mutant, lambda seed: MUTANTS[mutant](), violation=pytest.RaisesExc((AssertionError, AdminRejection)))
