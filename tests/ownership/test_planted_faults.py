@@ -150,45 +150,55 @@ def a_release_raises(patch):
     patch.setattr(Ownership, "release", lambda *_: 1 / 0)
 
 
-@pytest.mark.parametrize(
-    ("plant", "scope", "violated"),
-    [
-        (a_chunk_is_final_without_a_freeze, ONE_MOVE, TWO_OWNERS),
-        (a_recovered_group_checks_nothing, ONE_RECOVERY, TWO_OWNERS),
-        (a_target_confirms_a_partial_copy, ONE_MOVE, LOST_WRITE),
-        (a_repair_overlooks_all_copies, Scope(kinds="lose"), LOST_WRITE),
-        (a_recovery_deletes_every_partial_copy, ONE_RECOVERY, LAST_COPY),
-        (status_reports_no_disagreement, ONE_RECOVERY, STUCK),
-        (a_release_raises, ONE_MOVE, CRASH),
-        (a_move_back_ignores_a_split, scripted("move 1 2,split 1,move 1 1", groups=2), STUCK),
-        (an_abandoned_copy_keeps_its_cursor, replace(ONE_MOVE, abandons=1), LOST_WRITE),
-        (a_cancelled_move_waits_for_its_source, CI["cancelled-then-stopped"], STUCK),
-        (a_departed_group_can_stop_at_once, CI["forced-leave"], LOST_WRITE),
-        (status_calls_a_stall_a_loss, replace(ONE_MOVE, watched=True), FALSE_ALARM),
-        (a_loss_shows_no_keys, replace(ONE_RECOVERY, kinds="lose"), LAST_COPY),
-    ],
-)
+# Each row has a fault, the scope in which the search finds it, and the property that it violates.
+FAULTS = [
+    (a_chunk_is_final_without_a_freeze, ONE_MOVE, TWO_OWNERS),
+    (a_recovered_group_checks_nothing, ONE_RECOVERY, TWO_OWNERS),
+    (a_target_confirms_a_partial_copy, ONE_MOVE, LOST_WRITE),
+    (a_repair_overlooks_all_copies, Scope(kinds="lose"), LOST_WRITE),
+    (a_recovery_deletes_every_partial_copy, ONE_RECOVERY, LAST_COPY),
+    (status_reports_no_disagreement, ONE_RECOVERY, STUCK),
+    (a_release_raises, ONE_MOVE, CRASH),
+    (a_move_back_ignores_a_split, scripted("move 1 2,split 1,move 1 1", groups=2), STUCK),
+    (an_abandoned_copy_keeps_its_cursor, replace(ONE_MOVE, abandons=1), LOST_WRITE),
+    (a_cancelled_move_waits_for_its_source, CI["cancelled-then-stopped"], STUCK),
+    (a_departed_group_can_stop_at_once, CI["forced-leave"], LOST_WRITE),
+    (status_calls_a_stall_a_loss, replace(ONE_MOVE, watched=True), FALSE_ALARM),
+    (a_loss_shows_no_keys, replace(ONE_RECOVERY, kinds="lose"), LAST_COPY),
+]
+# These faults show only if the scope also has the further bound.
+BOUNDED_FAULTS = [
+    (a_stale_chunk_is_installed, replace(ONE_MOVE, abandons=1), {"delays": 1}, LOST_WRITE),
+    (a_source_acts_on_a_reply_from_before_a_recovery, Scope(groups=2), {"delays": 1}, LOST_WRITE),
+    (silence_counts_as_a_confirmation, ONE_RECOVERY, {"silent": 1}, TWO_OWNERS),
+    (a_recovery_trusts_its_whole_log, replace(ONE_RECOVERY, abandons=1), {"tails": True}, LOST_WRITE),
+    (a_source_never_serves_again, ONE_MOVE, {"abandons": 1}, CRASH),
+]
+
+
+@pytest.mark.parametrize(("plant", "scope", "violated"), FAULTS)
 def test_a_planted_fault_violates_its_property(monkeypatch, plant, scope, violated):
     plant(monkeypatch)
     result = search(scope, max_violations=3)
     assert violated in [violation.property for violation in result.violations], str(result)
 
 
-@pytest.mark.parametrize(
-    ("plant", "scope", "bound", "violated"),
-    [
-        (a_stale_chunk_is_installed, replace(ONE_MOVE, abandons=1), {"delays": 1}, LOST_WRITE),
-        (a_source_acts_on_a_reply_from_before_a_recovery, Scope(groups=2), {"delays": 1}, LOST_WRITE),
-        (silence_counts_as_a_confirmation, ONE_RECOVERY, {"silent": 1}, TWO_OWNERS),
-        (a_recovery_trusts_its_whole_log, replace(ONE_RECOVERY, abandons=1), {"tails": True}, LOST_WRITE),
-        (a_source_never_serves_again, ONE_MOVE, {"abandons": 1}, CRASH),
-    ],
-)
+@pytest.mark.parametrize(("plant", "scope", "bound", "violated"), BOUNDED_FAULTS)
 def test_a_planted_fault_shows_only_with_the_bound_that_it_needs(monkeypatch, plant, scope, bound, violated):
     plant(monkeypatch)
     assert search(scope).has_passed
     result = search(replace(scope, **bound))
     assert [violation.property for violation in result.violations] == [violated], str(result)
+
+
+SCOPES = [scope for _, scope, _ in FAULTS] + [replace(scope, **bound) for _, scope, bound, _ in BOUNDED_FAULTS]
+
+
+@pytest.mark.parametrize("scope", dict.fromkeys(each for each in SCOPES if each not in CI.values()), ids=str)
+def test_the_scope_of_a_fault_passes_without_it(scope):
+    """`test_scopes.py` searches the scopes in `CI`."""
+    result = search(scope)
+    assert result.has_passed, str(result)
 
 
 def test_only_a_release_may_delete_the_last_copy_although_it_is_outdated():

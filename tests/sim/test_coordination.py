@@ -143,6 +143,7 @@ def test_random_walks_find_no_fault(first: int) -> None:
 )
 def test_a_random_walk_finds_the_bug(bug: Patch | str) -> None:
     assert is_found(bug, BUGS[bug]), f"seed {BUGS[bug]} does not show it any more"
+    coord_model.run_seed(BUGS[bug])  # The same walk passes without the bug.
 
 
 if __name__ == "__main__":

@@ -276,6 +276,7 @@ def test_random_walks_find_no_fault(first: int) -> None:
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_random_walk_finds_the_mutant(mutant: Patch) -> None:
     assert is_found(mutant, MUTANTS[mutant]), f"seed {MUTANTS[mutant]} does not show it any more"
+    tx_walk.run_seed(MUTANTS[mutant])  # The same walk passes without the bug.
 
 
 if __name__ == "__main__":

@@ -30,6 +30,7 @@ from tests.helpers.cases import cases
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.faults.lost_data import give_up
+from tests.sim.loop import world_time
 from tests.sim.nodes.history import History
 from tests.sim.nodes.node_world import OTHER_FOUNDING, REPLACE_AFTER, NodeWorld, with_nodes
 from tests.sim.nodes.refusals import refusal
@@ -710,15 +711,18 @@ async def found_another_cluster(world):
 )
 def test_a_planted_violation_is_caught(rule, plant, provoke):
     @with_nodes()
-    async def scenario(world):
+    async def scenario(world, *, patches):
         with ExitStack() as stack:
-            for patch in plant():
+            for patch in patches():
                 stack.enter_context(patch)
             provoking = asyncio.ensure_future(provoke(world))
+            ends_at = world_time() + 30
             try:
-                await world.until(lambda: False, 30)
+                await world.until(lambda: world_time() >= ends_at)
+                world.check_failures()
             finally:
                 provoking.cancel()
 
+    scenario(patches=list)
     with pytest.raises(AssertionError, match=f"rule {rule}:"):
-        scenario()
+        scenario(patches=plant)
