@@ -4,13 +4,16 @@ What a seed exercises changes whenever the scenarios do. So a bug that a seed ha
 of its own.
 """
 
+import asyncio
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
 from shardkv.raft.protocol import replication
 from tests.helpers.cases import cases
 from tests.sim import loop, raft_walk
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.soaks import raft_soak, soak
 
 pytestmark = pytest.mark.timeout(300)
@@ -29,16 +32,27 @@ def test_whole_clusters_with_every_fault() -> None:
 
 
 @pytest.mark.costly
-def test_some_seeds_hold_entries_back_from_spare_followers(monkeypatch) -> None:
-    holds_entries, results = replication.holds_entries, []
+@pytest.mark.parametrize("seed", cases([6, 13, 20], fast=1))
+@in_virtual_time
+async def test_every_seventh_seed_holds_entries_back_from_spare_followers(seed, monkeypatch) -> None:
+    holds_entries, settings_of = replication.holds_entries, soak.settings_of
+    holds = 0
 
-    def record(*arguments):
-        results.append(holds_entries(*arguments))
-        return results[-1]
+    def count_holds(*arguments):
+        nonlocal holds
+        is_held = holds_entries(*arguments)
+        holds += is_held
+        return is_held
 
-    monkeypatch.setattr(replication, "holds_entries", record)
-    loop.run(soak.scenario(13, steps=4), limit=soak.LIMIT_SECONDS)
-    assert sum(results) > 100
+    monkeypatch.setattr(replication, "holds_entries", count_holds)
+    # A seed may draw groups of one replica, which have no followers.
+    monkeypatch.setattr(soak, "settings_of", lambda rng: replace(settings_of(rng), replicas=3))
+    scenario = asyncio.create_task(soak.scenario(seed))
+    while holds <= 100 and not scenario.done():
+        await asyncio.sleep(0.1)
+    if scenario.done():
+        scenario.result()
+    assert holds > 100
 
 
 @pytest.mark.costly
