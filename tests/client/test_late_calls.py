@@ -26,6 +26,9 @@ from tests.sim.world import World, in_world
 TOLERANCE = 0.11  # A clerk checks its deadlines every 50 ms.
 RTT_SHARE, STALL_SHARE = 0.02, 0.6  # The shares of the timeout for a round trip, and for the first requests.
 MAX_ROUND_TRIPS = round((1 - STALL_SHARE) / RTT_SHARE)
+# The first run has a timeout this many times as long. Its calls must succeed, although a call for a range over
+# both groups waits for the transactions of the others.
+FIRST_RUN_FACTOR = 10
 CONTROLLERS = 0
 
 # ---- Every method is measured or listed
@@ -89,9 +92,9 @@ class Bench:
             return self.rtt / 2 + (stall if world_time() == began else 0.0)
         return self.rtt / 2 if target in self._stalls else 0.0
 
-    async def set_up(self, use: Use) -> Case:
+    async def set_up(self, use: Use, timeout: float) -> Case:
         number = next(self._numbers)
-        clerk = self._world.clerk(self._timeout)
+        clerk = self._world.clerk(timeout)
         case = Case(clerk, self._rival, b"1/%05d/" % number, b"z/%05d/" % number, self._since)
         await asyncio.gather(*(self._rival.put(key, "0") for key in case.keys))
         if not use.is_first_call:
@@ -146,12 +149,12 @@ async def late_calls(world: World, timeout: float, uses: dict[str, Use], silent:
     """Return the calls that are late, each with the seconds of one of its overruns."""
     await retain(world, b"")
     bench = Bench(world, timeout, await passed_time(world))
-    cases = await asyncio.gather(*map(bench.set_up, uses.values()))
-    # At this RTT, one snapshot's write barrier makes the next one wait for almost the whole timeout.
+    cases = await asyncio.gather(*(bench.set_up(use, FIRST_RUN_FACTOR * timeout) for use in uses.values()))
+    # At this RTT, one snapshot's write barrier makes the next one wait for over 40 round trips.
     with mock.patch.object(BarrierBudget, "wait_seconds", return_value=0.0):
         lengths = await asyncio.gather(*map(bench.round_trips_of, uses.values(), cases))
     runs = [(name, point) for name, length in zip(uses, lengths, strict=True) for point in range(length)]
-    cases = await asyncio.gather(*(bench.set_up(uses[name]) for name, _ in runs))
+    cases = await asyncio.gather(*(bench.set_up(uses[name], timeout) for name, _ in runs))
     overruns = await asyncio.gather(
         *(
             bench.overrun_of(uses[name], case, point, silent)
@@ -161,7 +164,7 @@ async def late_calls(world: World, timeout: float, uses: dict[str, Use], silent:
     return {name: overrun for (name, _), overrun in zip(runs, overruns, strict=True) if overrun > TOLERANCE}
 
 
-in_two_groups = in_world(replicas=1, controllers=1, shards=2, seed=1)
+in_two_groups = in_world(replicas=1, controllers=1, shards=2)
 
 
 @pytest.mark.costly
