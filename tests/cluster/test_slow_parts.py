@@ -13,7 +13,7 @@ from shardkv.raft import transport
 from shardkv.raft.leadership.preference import keep_preferred_leader
 from shardkv.raft.membership.reconfigure import transfer_leadership
 from shardkv.raft.monitoring.status import pace_status
-from shardkv.raft.protocol.pace import PaceOptions
+from shardkv.raft.protocol.pace import Pace, PaceOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.shardctrler.nodes.member_report import report_members
 from shardkv.wire.calls import Code
@@ -26,6 +26,23 @@ from tests.sim.scenarios.slow_group import FAULTS, saturated_cpu, simulate
 from tests.sim.slow_sweep import TRANSFERS, prepare_transfer, run_pair, run_transfer, simulate_transfer
 
 pytestmark = pytest.mark.costly
+
+NARROW = [name for name in FAULTS if "narrow" in name]
+
+
+@pytest.fixture
+def handovers(monkeypatch):
+    """A list that gets the leader and the chosen successor of each handover."""
+    give_way, pairs = Pace._give_way, []
+
+    def record(pace, *arguments):
+        handover = give_way(pace, *arguments)
+        if handover is not None:
+            pairs.append((pace._raft.id, handover.successor))
+        return handover
+
+    monkeypatch.setattr(Pace, "_give_way", record)
+    return pairs
 
 
 # ---- The sweep
@@ -54,19 +71,33 @@ async def test_a_slow_follower_costs_nothing(group, *, name):
     assert group.elections == 0
 
 
-@pytest.mark.parametrize("name", cases([name for name in FAULTS if "hung" not in name], fast=2))
+@pytest.mark.parametrize(
+    "name", cases([name for name in FAULTS if "hung" not in name and name not in NARROW], fast=2)
+)
 @run_with(simulate)
 async def test_a_group_of_slow_replicas_keeps_serving(group, *, name):
     group.load()
     group.inject(name, *group.replicas)
     assert await group.longest_call(40) < 30
-    # Two leaders may try a successor. At 0.03 Mbit/s, no successor has all entries, and one of them loses.
-    max_elections = 0 if "syncs" in name else 3 if "0.03 Mbit/s" in name else 2
-    # At 0.1 and 0.3 Mbit/s, the successor races with the other follower for the leader's last entries. If
-    # it loses, an election without a handover follows, and its winner lets the successor try again.
-    has_race = "0.1 Mbit/s" in name or "0.3 Mbit/s" in name
-    has_lost_race = has_race and group.elections == sum(group.handovers.values()) + 1
-    assert group.elections <= max_elections + (2 if has_lost_race else 0)
+    assert group.elections <= (0 if "syncs" in name else 2)  # Two leaders may try a successor.
+
+
+@pytest.mark.parametrize("name", NARROW)
+@run_with(simulate)
+async def test_a_group_with_narrow_links_keeps_serving_and_tries_only_new_successors(group, *, name, handovers):
+    """A successor loses its election if the other follower has received more of the leader's last entries.
+
+    The next leader then lets it try again. So chance decides the number of elections, but not who is chosen.
+    """
+    leaders = group.world.invariants.elections
+    group.load()
+    group.inject(name, *group.replicas)
+    assert await group.longest_call(40) < 30
+    assert group.world.invariants.elections - leaders <= len(handovers), "only a handover ends a leadership"
+    have_given_way = set()
+    for leader, successor in handovers:
+        assert successor not in have_given_way, handovers
+        have_given_way.add(leader)
 
 
 @pytest.mark.costly
@@ -79,15 +110,16 @@ async def test_elections_become_rare_if_all_replicas_stay_slow(group, *, name):
     assert group.elections <= 6
 
 
-def test_leaders_stop_taking_turns_if_all_links_are_narrow_and_all_syncs_are_slow():
-    async def scenario(group):
-        group.load(pause_seconds=1.0)
-        group.inject("syncs of 0.5 s", *group.replicas)
-        group.inject("a narrow uplink of 0.1 Mbit/s", *group.replicas)
-        assert await group.longest_call(100) < 15
-        assert group.elections <= 3
-
-    simulate(scenario, seed=2)  # With this seed, no successor loses the race for the leader's last entries.
+@run_with(simulate)
+async def test_leaders_stop_taking_turns_if_all_links_are_narrow_and_all_syncs_are_slow(group, *, handovers):
+    """This counts leaders instead of terms, because a successor that loses its election uses up a term."""
+    leaders = group.world.invariants.elections
+    group.load(pause_seconds=1.0)
+    group.inject("syncs of 0.5 s", *group.replicas)
+    group.inject("a narrow uplink of 0.1 Mbit/s", *group.replicas)
+    assert await group.longest_call(100) < 15
+    assert group.world.invariants.elections - leaders <= len(handovers), "only a handover ends a leadership"
+    assert len(handovers) == len({leader for leader, _ in handovers}), "each replica gives way at most once"
 
 
 @pytest.mark.costly
