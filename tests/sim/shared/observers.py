@@ -51,8 +51,9 @@ class Watcher:
             try:
                 await run.rng.choice(ways)()
             except (Failed, errors.ChangesLost) as error:
-                # watches.md: a group "keeps none while its disks have less than twice their reserve free", and
-                # "A group that leaves the cluster discards its log".
+                # watches.md: a group "keeps none while its disks have less than twice their reserve free".
+                # The soak also stops groups that have left, and wipes their disks.
+                # watches.md: "If it stops earlier, its retained changes are unavailable."
                 if isinstance(error, errors.ChangesLost) or error.reason == "changes-lost":
                     assert self._needs_all and not run.has_all_logs, (
                         "a watch has lost changes that are retained"
