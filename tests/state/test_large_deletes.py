@@ -135,3 +135,7 @@ def test_replicas_agree_on_the_last_touched_ranges_however_they_batch_and_restar
                 touched = KEYS if done - at >= 3 else KEYS[5 * at : 5 * done]
                 assert [key for key in KEYS if not ring.is_untouched(key, position)] == touched
     assert len(list(machine.engine.scan(*layout.ALL_TOUCHED_RANGES))) == 3
+
+
+def test_a_range_takes_a_token_of_over_32_bits_without_the_warning_of_python_3_15():
+    assert touches.TouchedRange.of(1, KEYS, 1 << 50).may_have(KEYS[3])
