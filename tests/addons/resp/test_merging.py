@@ -9,6 +9,8 @@ from shardkv import PermissionDenied
 from shardkv.client._async.transactions import LEVEL_RETRY_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.kv.features import LEVEL, Feature
+from shardkv.wire.kv.transactions import fingerprint_of_entry
+from shardkv_addons.resp import speculation
 from tests.addons.resp.concurrency import spread
 from tests.addons.resp.simulated import kind_of, multi, now, record_commits, start_proxy, watched
 from tests.sim import loop
@@ -150,3 +152,27 @@ async def test_only_a_denial_of_the_format_counts_as_a_sign_of_an_old_group(worl
             "+OK",
         ]
     assert proxy.clerk.merging.is_needed == is_old
+
+
+@below_the_level
+@in_two_groups
+async def test_speculation_hashes_a_large_value_only_for_the_commands_that_it_has_room_for(world):
+    proxy, size, count = await start(world), 500_000, 60
+    await proxy.connect().pipeline([["SET", "b", 1], ["SET", "z", 1]])
+    await proxy.connect()("SET", "a", b"x" * size)
+    with mock.patch.object(speculation, "fingerprint_of_entry", wraps=fingerprint_of_entry) as hashing:
+        replies = await asyncio.gather(*(proxy.connect()("SETRANGE", "a", at, "y") for at in range(count)))
+    assert replies == [size] * count and 0 < hashing.call_count <= count
+
+
+@below_the_level
+@in_world(groups=[1], shards=1, controllers=1)
+async def test_waiting_commands_share_commits_if_they_only_renew_the_ttl_of_their_common_key(world):
+    proxy = await start_proxy(world)
+    world.network.distance = lambda source, target: 0.005
+    requests = [
+        multi(["GETEX", "a", "EX", 100], *(["SET", f"b{number}-{key}", 1] for key in range(20)))
+        for number in range(500)
+    ]
+    replies = await asyncio.gather(*(proxy.connect().pipeline(request) for request in requests))
+    assert [reply[-1] for reply in replies] == [[b"0", *["+OK"] * 20]] * 500
