@@ -112,7 +112,7 @@ def decode_config(message: pb.Config) -> Steps[Config]:
 
 
 def groups_from_pb(message: pb.Config) -> Config:
-    """Like `decode_config`, but at once, and with without the shards."""
+    """Like `decode_config`, but at once, and without the shards."""
     groups = {group.gid: group_from_pb(group) for group in message.groups}
     return Config(message.num, groups, incarnations=_incarnations_in(message), retention=retention_in(message))
 

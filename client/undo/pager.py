@@ -74,7 +74,7 @@ class UndoPager(HistoryPager):
         self._newest_date = self._since  # The latest date of a listed change, except for those after `until`.
         self._transactions: list[LoggedTransaction] = []
         self._read_upto: dict[Gid, int] = {}  # The last entry of each log that was read completely.
-        self._first_cut: dict[Gid, int] | None = None  # The same at the first `resume`, or None before that.
+        self._first_cut: dict[Gid, int] | None = None  # A copy of `_read_upto` from the first `resume`.
 
     def resume(self) -> None:
         """Let a finished listing continue with the changes that the groups have applied since its end.
