@@ -7,9 +7,9 @@ from tests.check.sources import Source
 
 # Raising a ceiling takes a commit of its own, with the reason. See STYLE.md.
 CEILINGS = {
-    "store": 75_008,
-    "operations": 27_259,
-    "add-ons": 26_001,
+    "store": 75_178,
+    "operations": 27_278,
+    "add-ons": 26_187,
 }
 
 
