@@ -251,5 +251,5 @@ def test_each_ratio_to_etcd_follows_from_its_row_and_the_readme_only_repeats_the
         _, decimals = printed.split(".")
         quotient = int(ours.replace(",", "")) / int(etcd.replace(",", ""))
         assert printed == f"{quotient:.{len(decimals)}f}"
-    repeated = set(re.findall(r"(\d+\.\d+)\stimes", (ROOT / "README.md").read_text()))
-    assert repeated and repeated <= {cell.split()[0] for _, _, cell in rows}
+    repeated = {speed for _, speed, _ in table_in("README.md", "Performance")}
+    assert rows and repeated and repeated <= {cell.split()[0] for cell in re.findall(ratio, page)}
