@@ -157,7 +157,8 @@ class CallFailed(Exception):
             return cls(ErrorCode.REFUSED, f"the group replied with status {status}")
         if status in (Status.KEY_SIZE, Status.VALUE_SIZE, Status.BAD_OPERATION):
             return cls(*REJECTIONS[status], scope=Scope.REQUEST)
-        return cls(*REJECTIONS[status], scope=Scope.CALL if status in UNRECORDED_STATUSES else Scope.IDENTITY)
+        kind = IdentityReused if status == Status.IDENTITY_REUSED else cls
+        return kind(*REJECTIONS[status], scope=Scope.CALL if status in UNRECORDED_STATUSES else Scope.IDENTITY)
 
     @classmethod
     def busy(cls, reason: str, seconds: float) -> CallFailed:
@@ -188,6 +189,10 @@ class CallFailed(Exception):
         if is_final or self.code in INCONCLUSIVE:
             return self
         return self.as_unknown() if is_repetition or (has_identity and self.code in TEMPORARY) else self
+
+
+class IdentityReused(CallFailed):
+    """A shard has bound the request's identity, or its idempotency key, to another request."""
 
 
 def drop_tracebacks(error: BaseException | None) -> None:

@@ -7,8 +7,9 @@ own, so each clerk refreshes the shared shard map by itself. The removal of a us
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from hashlib import blake2b
 from random import Random
 from typing import Any
@@ -22,7 +23,7 @@ from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError
 from shardkv.client.internal import ClerkInternals, SharingClerk
 from shardkv.client.watches.api import AsyncWatch, meter_watch
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
-from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.errors import CallFailed, ErrorCode, IdentityReused
 from shardkv.gateway.executor import OPTIONS, Call, KeyOperation
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
@@ -43,6 +44,7 @@ from shardkv.wire.util.read_meter import READ_METER
 SERVICE = kv_pb2.DESCRIPTOR.services_by_name["KV"]
 SERVICE_PATH = f"/{SERVICE.full_name}/"
 MIN_SECONDS = 0.001  # The service would take a remaining time of 0 for no deadline.
+LONG_AGO_MS = 1  # A group never executes a write with this issue time, but returns a recorded reply to it.
 KINDS_WITH_TTL_OR_CONDITION = (WITH_TTL, EXPIRE, IF_VERSION, CAS_OP)
 
 Handler = Callable[[Any, "ProxyCall"], Awaitable[Any]]  # Like a method of the service, it takes a request.
@@ -99,9 +101,14 @@ class ProxyService(KVService):
         return await self._submit(context, operation, READ_TRAFFIC)
 
     async def write_one(self, context: Any, operation: KeyOperation, request: Any) -> KeyOperation:
-        if not self._may_batch(operation, request):
-            return await super().write_one(context, operation, request)
-        return await self._submit(context, operation, WRITE_TRAFFIC)
+        if self._may_batch(operation, request):
+            return await self._submit(context, operation, WRITE_TRAFFIC)
+        write = super().write_one
+        try:
+            return await write(context, operation, request)
+        except IdentityReused as refusal:
+            again = KeyOperation(operation.kind, operation.key, operation.value)
+            return await _recorded_reply(partial(write, context, again, request), request, refusal)
 
     def _may_batch(self, write: KeyOperation, request: Any) -> bool:
         if has_identity(request):
@@ -146,7 +153,11 @@ class ProxyService(KVService):
 
     async def Txn(self, request: pb.TxnRequest, context: Any) -> pb.TxnReply:
         await self._reject_forbidden_keys(request, context)
-        return await super().Txn(request, context)
+        run = partial(super().Txn, request, context)
+        try:
+            return await run()
+        except IdentityReused as refusal:
+            return await _recorded_reply(run, request, refusal)
 
     async def _reject_forbidden_keys(self, request: pb.BatchRequest | pb.TxnRequest, context: Any) -> None:
         """Raise CallFailed if the user may not use all keys of a request.
@@ -165,6 +176,23 @@ class ProxyService(KVService):
         for key in keys:
             if allowed.span_of(key) is None:
                 await self.read_one(context, KeyOperation(TTL, key))
+
+
+async def _recorded_reply[T](call: Callable[[], Awaitable[T]], request: Any, refusal: IdentityReused) -> T:
+    """Return the first reply to a refused request if that was applied all the same, or raise the refusal.
+
+    Below `Feature.REQUEST_TAGS`, a group applied all requests that had the same idempotency key. It still has
+    their replies, and a refusal of their repetitions would wrongly say that they had no effect.
+    """
+    principal = PRINCIPAL.get()
+    if principal.idempotency_tag is not None:  # Only then is the session this request's own.
+        session = request.identity.session
+        unshared_tag = RequestTag.of(principal.tag_scope(session), 1, 0, session)
+        PRINCIPAL.set(replace(principal, idempotency_tag=unshared_tag))
+        request.identity.issued_ms = LONG_AGO_MS
+        with suppress(CallFailed):
+            return await call()
+    raise refusal
 
 
 class ProxyCall(ABC):

@@ -10,6 +10,8 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.gateway.transactions import Transaction
+from shardkv.state.machine import ShardMachine
+from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.read_meter import READ_METER
@@ -93,6 +95,27 @@ async def test_an_idempotency_key_belongs_to_one_request_of_its_user(world, http
     assert await clerk.multi_get([KEY, KEY + b"2", FAR]) == {KEY: b"1", KEY + b"2": None, FAR: None}
     PRINCIPAL.set(Principal("ann", Login("ann", "token")))
     assert (await keyed_call(http, "Incr", pb.IncrRequest(key=KEY, by=2), "a")).value == 3
+
+
+@simulated
+async def test_requests_that_shared_a_key_below_level_14_keep_their_first_replies(world, http, clerk):
+    def requests():
+        yield "Incr", pb.IncrRequest(key=KEY, by=1)
+        yield "Incr", pb.IncrRequest(key=KEY, by=10)
+        yield "PutIf", pb.PutIfRequest(key=KEY + b"2", value=b"v", version=0)
+        yield "replace_value", pb.PutIfRequest(key=KEY + b"2", value=b"w")
+        yield "Txn", pb.TxnRequest(write=[{"key": KEY, "add": 100}], want_results=True)
+        yield "Txn", pb.TxnRequest(write=[{"key": KEY, "add": 1000}, {"key": FAR, "add": 1}])
+
+    async def send_all():
+        return [await keyed_call(Http(world), method, request, "a") for method, request in requests()]
+
+    with mock.patch.object(ShardMachine, "_check_tag", return_value=Status.OK):  # Those levels ignore tags.
+        first_replies = await send_all()
+    assert await send_all() == await send_all() == first_replies
+    with pytest.raises(CallFailed, match="another request has used"):
+        await keyed_call(http, "Incr", pb.IncrRequest(key=KEY, by=5), "a")
+    assert await clerk.multi_get([KEY, KEY + b"2", FAR]) == {KEY: b"1111", KEY + b"2": b"w", FAR: b"1"}
 
 
 @simulated
