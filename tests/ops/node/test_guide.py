@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from scripts.protoc import INSTALLATION
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
@@ -42,7 +43,8 @@ def python_client():
     page = (ROOT / "docs/guide/grpc.md").read_text().partition("## Load balancers")[0]
     stub, program = re.findall(r"^```(?:text|python)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     python = f'python() {{ {shlex.quote(sys.executable)} "$@"; }}'
-    return f"{python}\ncd pki\n{stub}python -c {shlex.quote(program)}"
+    compiler = f"export PYTHONPATH={shlex.quote(str(INSTALLATION))}"  # `make venv` has put grpcio-tools there.
+    return f"{python}\n{compiler}\ncd pki\n{stub}python -c {shlex.quote(program)}"
 
 
 @pytest.mark.processes
