@@ -72,6 +72,8 @@ def test_the_client_needs_the_base_dependencies_and_no_other_package() -> None:
         ("click", ["serve", "http"], "web"),
         ("rocksdict", ["serve", "--help"], "server"),
         ("grpc", ["serve", "controller", "--help"], "server"),
+        ("google_crc32c", ["backup", "list", "backups"], "backup"),
+        ("uvloop", ["bench", "--seconds", "1"], "fast"),
         ("redis", ["load", "--from", "redis://127.0.0.1:1"], "redis"),
     ],
 )
