@@ -252,6 +252,13 @@ def test_the_start_of_a_gap_excludes_the_freeze_for_a_group_that_was_never_read(
     assert earlier_time(groups, tmp_path) == LATER + END - 21
 
 
+def test_a_window_that_ends_in_the_gap_of_a_group_that_was_never_read_reaches_its_start(groups, tmp_path):
+    gap = {"unread_from_ms": LATER + END, "absent_from_ms": LATER + 3 * END}
+    give_shard_1_to_an_unread_group(groups, is_released=True, has_left=True, **gap)
+    assert latest_ms(groups) == LATER + END
+    assert at(groups, tmp_path, LATER + END - 21) == {"a": "x"}
+
+
 def test_the_end_of_a_gap_includes_the_last_install_from_the_departed_group(groups, tmp_path):
     """The target's clock is ahead, so it dates that install after the drain."""
     source, target = groups.logs
