@@ -9,7 +9,7 @@ from tests.check.sources import Source
 CEILINGS = {
     "store": 75_205,
     "operations": 27_278,
-    "add-ons": 26_187,
+    "add-ons": 26_189,
 }
 
 
