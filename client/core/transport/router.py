@@ -483,7 +483,11 @@ class Router:
                     self._searches[gid].reset_backoff(candidate)
                     # Another guess might be a hung replica.
                     self.leader(candidate, self._controller.rng).on_reply(address)
-                self._redirect_to_found(shard, candidate)
+                # A group that has not learned of a merge serves only a part under this id, which is reported.
+                # It would reject the other keys, and each rejection would discard that report.
+                start, end = status.shards[shard.id].span or (shard.start, shard.end)
+                if start <= shard.start and (not end or b"" < shard.end <= end):
+                    self._redirect_to_found(shard, candidate)
         if has_new_route:
             self.on_found(gid)
 

@@ -179,6 +179,17 @@ async def forced_split_of_a_stalled_shard(run: LivenessRun) -> None:
     await admin(run, "split 1 3 --force")
 
 
+async def forced_merge_whose_halves_stay_apart(run: LivenessRun) -> None:
+    """The FULL group cannot learn the merge, and serves one half. The map routes both to the dead group."""
+    await strike(run, "deaf", "machine", 2)
+    await strike(run, "full", "majority", 2)
+    await admin(run, "move 4 2")
+    await admin(run, "merge 3 --force")
+    await asyncio.sleep(2)
+    await strike(run, "mute", "majority", 3)
+    await admin(run, "move 3 3")
+
+
 # ---- Callers that reach only some replicas
 
 
@@ -264,6 +275,7 @@ BY_HAND = [
     split_and_move_before_the_controllers_die,
     merge_before_the_controllers_die,
     forced_split_of_a_stalled_shard,
+    forced_merge_whose_halves_stay_apart,
     gateway_cut_from_the_leaders,
     gateway_that_has_missed_a_move,
     clients_and_a_follower_cut_from_the_leader,

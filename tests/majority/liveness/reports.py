@@ -68,6 +68,10 @@ async def read_status(world: World) -> Report:
     return Report(result.output, has_map, [node.address for node in nodes if node.host is None])
 
 
+def _key_below(end: bytes) -> bytes:
+    return end[:-1] + bytes([end[-1] - 1, 0xFF]) if end else b"\xff"
+
+
 async def check_status(world: World) -> list[str]:
     """Compare `status` with the calls of a new clerk on the operator's machine. Returns the disagreements."""
     situation = Situation(world)
@@ -82,12 +86,15 @@ async def check_status(world: World) -> list[str]:
     read_errors = await asyncio.gather(*(failure_of(clerk.get(key)) for key in keys))
     readable = [key for key, error in zip(keys, read_errors, strict=True) if not error]
     write_errors = await asyncio.gather(*(failure_of(clerk.put(key, "1")) for key in readable))
+    # After a forced merge, only the first part of a shard may be served.
+    last_keys = [_key_below(shard.end) for shard, key in zip(shards, keys, strict=True) if key in readable]
+    available = sum(not error for error in await asyncio.gather(*map(failure_of, map(clerk.get, last_keys))))
     if _facts(Situation(world)) != _facts(situation):
         return await check_status(world)  # The planner has changed something meanwhile.
 
     found = []
-    if report.available != len(readable):
-        found.append(f"status has {report.available} available shards, but {len(readable)} can be read")
+    if report.available != available:
+        found.append(f"status has {report.available} available shards, but {available} can be read")
     errors = dict(zip(keys, read_errors, strict=True)) | dict(zip(readable, write_errors, strict=True))
     for shard, key in zip(shards, keys, strict=True):
         route = situation.route_of(key) if situation.place_of(key) else [shard.gid, *situation.lost_groups]
