@@ -7,7 +7,7 @@ own, so each clerk refreshes the shared shard map by itself. The removal of a us
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
@@ -19,11 +19,11 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.access.unary import BATCH_READS, has_identity, operations_of, permission_for
 from shardkv.client.core.operations import READ_TRAFFIC, WRITE_TRAFFIC
 from shardkv.client.core.requests import check_key, check_value
-from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError
+from shardkv.client.errors import CounterOverflow, NotANumber, SessionExpired, ShardKVError
 from shardkv.client.internal import ClerkInternals, SharingClerk
 from shardkv.client.watches.api import AsyncWatch, meter_watch
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
-from shardkv.gateway.errors import CallFailed, ErrorCode, IdentityReused
+from shardkv.gateway.errors import TEMPORARY, CallFailed, ErrorCode, IdentityReused
 from shardkv.gateway.executor import OPTIONS, Call, KeyOperation
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
@@ -190,9 +190,19 @@ async def _recorded_reply[T](call: Callable[[], Awaitable[T]], request: Any, ref
         unshared_tag = RequestTag.of(principal.tag_scope(session), 1, 0, session)
         PRINCIPAL.set(replace(principal, idempotency_tag=unshared_tag))
         request.identity.issued_ms = LONG_AGO_MS
-        with suppress(CallFailed):
+        try:
             return await call()
+        except CallFailed as error:
+            if error.code in (*TEMPORARY, ErrorCode.BUSY, ErrorCode.UNKNOWN) and not _is_too_old(error):
+                raise error.as_unknown() from error  # The group may have a reply that it could not send.
     raise refusal
+
+
+def _is_too_old(error: BaseException | None) -> bool:
+    """Whether a group has no reply to a write of long ago. `Txn` reports that as an unknown outcome."""
+    if isinstance(error, CallFailed):
+        return error.code is ErrorCode.SESSION_EXPIRED or _is_too_old(error.__cause__)
+    return isinstance(error, SessionExpired)
 
 
 class ProxyCall(ABC):

@@ -471,6 +471,7 @@ class Router:
         assert self.config is not None
         if candidate not in self.config.groups:
             self._addresses[candidate] = with_voters([*self.addresses(candidate), address], status)
+        reported_before = self._reported.shards
         self._record_boundaries(candidate, address, status)
         has_new_route = False
         for shard in shards:
@@ -478,16 +479,19 @@ class Router:
             # A refresh may have changed the shard, or another replica may have reported it, in the meantime.
             is_found = shard.id in self._found and self._route_of(shard) != gid
             if is_served and not is_found and self.config.by_id.get(shard.id) == shard:
+                # A group that has not learned of a merge serves only a part under this id. It would reject the
+                # other keys, and each rejection would discard its report. So that report alone routes the part.
+                start, end = status.shards[shard.id].span or (shard.start, shard.end)
+                is_whole = start <= shard.start and (not end or b"" < shard.end <= end)
+                if status.leader and not is_whole:
+                    has_new_route |= self._reported.shards != reported_before
+                    continue
                 if self._route_of(shard) != candidate:
                     has_new_route = True
                     self._searches[gid].reset_backoff(candidate)
                     # Another guess might be a hung replica.
                     self.leader(candidate, self._controller.rng).on_reply(address)
-                # A group that has not learned of a merge serves only a part under this id, which is reported.
-                # It would reject the other keys, and each rejection would discard that report.
-                start, end = status.shards[shard.id].span or (shard.start, shard.end)
-                if start <= shard.start and (not end or b"" < shard.end <= end):
-                    self._redirect_to_found(shard, candidate)
+                self._redirect_to_found(shard, candidate)
         if has_new_route:
             self.on_found(gid)
 

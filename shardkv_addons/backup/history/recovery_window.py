@@ -353,12 +353,16 @@ def _last_covered_ms(until_ms: int, log_end_ms: int, watermark: Watermark | None
     """The last time up to `until_ms` at which a group had no shard, or that its usable log reaches."""
     if until_ms <= log_end_ms or _is_absent(watermark, until_ms):
         return until_ms
-    if watermark is not None and watermark.time_ms < min(until_ms, watermark.unread_from_ms):
+    if watermark is None:
+        return log_end_ms
+    covered_ms = log_end_ms
+    if watermark.absent_until_ms < until_ms:
+        covered_ms = max(covered_ms, watermark.absent_until_ms)
+    before_gap_ms = min(until_ms, watermark.unread_from_ms)
+    if watermark.time_ms < before_gap_ms:
         # The group has left before any of its log since its join was read. It had no shard until its gap began.
-        return min(until_ms, watermark.unread_from_ms)
-    if watermark is not None and watermark.absent_until_ms < until_ms:
-        return max(log_end_ms, watermark.absent_until_ms)
-    return log_end_ms
+        covered_ms = max(covered_ms, before_gap_ms)
+    return covered_ms
 
 
 def has_left(all_series: Sequence[SeriesEnd]) -> bool:

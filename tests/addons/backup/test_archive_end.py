@@ -259,6 +259,12 @@ def test_a_window_that_ends_in_the_gap_of_a_group_that_was_never_read_reaches_it
     assert at(groups, tmp_path, LATER + END - 21) == {"a": "x"}
 
 
+def test_the_window_passes_the_gap_of_a_group_that_was_never_read_and_has_joined_again(groups):
+    absence = {"absent_from_ms": LATER + END + 1, "absent_until_ms": LATER + END + 2}
+    give_shard_1_to_an_unread_group(groups, is_released=True, unread_from_ms=LATER + END, **absence)
+    assert latest_ms(groups) == LATER + END + 2
+
+
 def test_the_end_of_a_gap_includes_the_last_install_from_the_departed_group(groups, tmp_path):
     """The target's clock is ahead, so it dates that install after the drain."""
     source, target = groups.logs

@@ -8,11 +8,14 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.executor import _Execution
 from shardkv.gateway.principal import PRINCIPAL, Principal
+from shardkv.gateway.proxy_service import LONG_AGO_MS
 from shardkv.gateway.transactions import Transaction
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.ttl import MAX_TTL_MS
+from shardkv.wire.rpc.interface import Unreachable
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.read_meter import READ_METER
 from shardkv_addons.http.exchange import Exchange
@@ -116,6 +119,17 @@ async def test_requests_that_shared_a_key_below_level_14_keep_their_first_replie
     with pytest.raises(CallFailed, match="another request has used"):
         await keyed_call(http, "Incr", pb.IncrRequest(key=KEY, by=5), "a")
     assert await clerk.multi_get([KEY, KEY + b"2", FAR]) == {KEY: b"1111", KEY + b"2": b"w", FAR: b"1"}
+
+    exchange = _Execution._exchange
+
+    async def fail_lookups(execution, *arguments):
+        if execution._issued_ms == LONG_AGO_MS:
+            raise Unreachable("the group is down", was_sent=False)
+        return await exchange(execution, *arguments)
+
+    with mock.patch.object(_Execution, "_exchange", fail_lookups), pytest.raises(CallFailed) as raised:
+        await keyed_call(http, "Incr", pb.IncrRequest(key=KEY, by=10), "a")
+    assert raised.value.code is ErrorCode.UNKNOWN
 
 
 @simulated
