@@ -179,6 +179,12 @@ class Scenario:
             for process in world.of(gid):
                 if process is not laggards[gid]:
                     await world.replace_disk(process, 60.0)
+        if 1 not in (await world.config()).groups:
+            # The rebuild has missed a group without shards, which then gets no users. `status` advises this.
+            self.counts["groups that joined again"] += 1
+            world.wipe_group(1)
+            await world.start_all()
+            await world.join(1)
 
     # ---- The callers
 
