@@ -1,5 +1,6 @@
 """A page of a range deletion grows while its keys are cheap, and has the same effect as several small ones."""
 
+from math import isqrt
 from random import Random
 
 import pytest
@@ -8,6 +9,7 @@ from shardkv.shardctrler.shard_map import Retention
 from shardkv.state import layout, touches, writes
 from shardkv.state.change_buffer import CHANGE_OVERHEAD_BYTES
 from shardkv.state.machine import ShardMachine
+from shardkv.state.touches import TouchedRange
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import DELETE_RANGE, PUT, WITH_TTL, Status
@@ -139,3 +141,12 @@ def test_replicas_agree_on_the_last_touched_ranges_however_they_batch_and_restar
 
 def test_a_range_takes_a_token_of_over_32_bits_without_the_warning_of_python_3_15():
     assert touches.TouchedRange.of(1, KEYS, 1 << 50).may_have(KEYS[3])
+
+
+@pytest.mark.parametrize("token", range(5))
+def test_a_fingerprint_has_a_prime_modulus_and_counts_only_between_the_bounds(token):
+    first, last = b"key/1000", b"key/2000"
+    touched = TouchedRange.of(1, [first, last], token)
+    assert all(touched.modulus % divisor for divisor in range(2, isqrt(touched.modulus) + 1))
+    twin_beyond_last = (int.from_bytes(last) + touched.modulus).to_bytes(len(last))
+    assert touched.may_have(last) and not touched.may_have(twin_beyond_last)

@@ -22,6 +22,7 @@ from shardkv.wire.util.text import format_time
 from shardkv_addons.backup.archiving.watermarks import EMPTY
 from shardkv_addons.backup.history.archive import Watermark, watermark_name
 from shardkv_addons.backup.history.entry_times import TOLERANCE_MS
+from shardkv_addons.backup.history.recovery_window import _last_covered_ms
 from shardkv_addons.backup.manifest import BackupError
 from shardkv_addons.backup.restoring import restore
 from shardkv_addons.backup.restoring.cut_window import IncompleteCut
@@ -263,6 +264,13 @@ def test_the_window_passes_the_gap_of_a_group_that_was_never_read_and_has_joined
     absence = {"absent_from_ms": LATER + END + 1, "absent_until_ms": LATER + END + 2}
     give_shard_1_to_an_unread_group(groups, is_released=True, unread_from_ms=LATER + END, **absence)
     assert latest_ms(groups) == LATER + END + 2
+
+
+@pytest.mark.parametrize(
+    "watermark", [None, Watermark(9, 1, 200, 200, True, joined=1, absent_from_ms=400, unread_from_ms=200)]
+)
+def test_a_time_after_the_usable_log_is_not_covered_if_the_group_may_have_had_shards(watermark):
+    assert _last_covered_ms(until_ms=300, log_end_ms=100, watermark=watermark) == 100
 
 
 def test_the_end_of_a_gap_includes_the_last_install_from_the_departed_group(groups, tmp_path):
