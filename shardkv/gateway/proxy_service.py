@@ -7,7 +7,7 @@ own, so each clerk refreshes the shared shard map by itself. The removal of a us
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
@@ -23,7 +23,7 @@ from shardkv.client.errors import CounterOverflow, NotANumber, SessionExpired, S
 from shardkv.client.internal import ClerkInternals, SharingClerk
 from shardkv.client.watches.api import AsyncWatch, meter_watch
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
-from shardkv.gateway.errors import TEMPORARY, CallFailed, ErrorCode, IdentityReused
+from shardkv.gateway.errors import REJECTIONS, TEMPORARY, CallFailed, ErrorCode, IdentityReused
 from shardkv.gateway.executor import OPTIONS, Call, KeyOperation
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
@@ -34,7 +34,18 @@ from shardkv.gateway.service import KVService
 from shardkv.gateway.transactions import IMPOSSIBLE_WRITES
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import Permission
-from shardkv.wire.kv.frames import CAS_OP, DELETE, EXPIRE, GET, IF_VERSION, NO_SESSION, PUT, TTL, WITH_TTL
+from shardkv.wire.kv.frames import (
+    CAS_OP,
+    DELETE,
+    EXPIRE,
+    GET,
+    IF_VERSION,
+    NO_SESSION,
+    PUT,
+    TTL,
+    WITH_TTL,
+    Status,
+)
 from shardkv.wire.kv.request_tags import RequestTag
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.ttl import MAX_TTL_MS
@@ -149,7 +160,11 @@ class ProxyService(KVService):
     async def Batch(self, request: pb.BatchRequest, context: Any) -> pb.BatchReply:
         if any(each.WhichOneof("what") not in BATCH_READS for each in request.operations):
             await self._reject_forbidden_keys(request, context)
-        return await super().Batch(request, context)
+        run = partial(super().Batch, request, context)
+        reply = await run()
+        if reply.errors and PRINCIPAL.get().idempotency_tag is not None:
+            await _fill_in_recorded_results(run, request, reply)
+        return reply
 
     async def Txn(self, request: pb.TxnRequest, context: Any) -> pb.TxnReply:
         await self._reject_forbidden_keys(request, context)
@@ -196,6 +211,21 @@ async def _recorded_reply[T](call: Callable[[], Awaitable[T]], request: Any, ref
             if error.code in (*TEMPORARY, ErrorCode.BUSY, ErrorCode.UNKNOWN) and not _is_too_old(error):
                 raise error.as_unknown() from error  # The group may have a reply that it could not send.
     raise refusal
+
+
+async def _fill_in_recorded_results(
+    run: Callable[[], Awaitable[pb.BatchReply]], request: pb.BatchRequest, reply: pb.BatchReply
+) -> None:
+    """Like `_recorded_reply`, for the refused writes of a batch, each of which has its own result."""
+    refused = [at for at, result in enumerate(reply.results) if result.error.reason == ErrorCode.REFUSED.value]
+    if not refused:
+        return
+    with suppress(IdentityReused):
+        recorded = await _recorded_reply(run, request, IdentityReused(*REJECTIONS[Status.IDENTITY_REUSED]))
+        for at in refused:
+            if recorded.results[at].error.reason != ErrorCode.SESSION_EXPIRED.value:
+                reply.results[at].CopyFrom(recorded.results[at])
+        reply.errors = sum(result.HasField("error") for result in reply.results)
 
 
 def _is_too_old(error: BaseException | None) -> bool:

@@ -133,6 +133,20 @@ async def test_requests_that_shared_a_key_below_level_14_keep_their_first_replie
 
 
 @simulated
+async def test_batches_that_shared_a_key_below_level_14_keep_their_first_results(world, http, clerk):
+    def add(amount):
+        operations = [{"incr": {"key": key, "by": amount}} for key in (KEY, FAR)]
+        return keyed_call(Http(world), "Batch", pb.BatchRequest(operations=operations), "a")
+
+    with mock.patch.object(ShardMachine, "_check_tag", return_value=Status.OK):  # Those levels ignore tags.
+        first_replies = [await add(1), await add(10)]
+    assert [await add(1), await add(10)] == first_replies
+    new = await add(100)
+    assert new.errors == 2 and all("another request has used" in each.error.message for each in new.results)
+    assert await clerk.multi_get([KEY, FAR]) == {KEY: b"11", FAR: b"11"}
+
+
+@simulated
 async def test_a_replacement_makes_64_attempts_and_never_creates_its_key(world, http, clerk):
     await clerk.put(KEY, b"v")
     assert all(reply.done for reply in await asyncio.gather(*(replace(http, b"v") for _ in range(30))))
