@@ -3,10 +3,8 @@ nothing.
 """
 
 import asyncio
-import ctypes
 import itertools
 import socket
-import struct
 import sys
 import threading
 import time
@@ -37,6 +35,7 @@ from shardkv.wire.util.address import split_address
 from tests.helpers.runners import run_with
 from tests.sim.loop import run
 from tests.wire.cable import Cable, End
+from tests.wire.packet_loss import lose_all
 from tests.wire.raw_records import anonymous_hello
 from tests.wire.streams import Memory, Server, run_scenario
 from tests.wire.untracked import untracked_stream
@@ -420,14 +419,6 @@ def test_a_server_does_not_wait_long_for_a_machine_that_is_gone(monkeypatch: pyt
         server.close()
 
     run_scenario(scenario)
-
-
-def lose_all(end: socket.socket) -> None:
-    """Let the kernel drop all packets for this socket unacknowledged, as if its machine were gone."""
-    # A filter that keeps 0 bytes of each packet.
-    nothing = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
-    attach_filter = 26
-    end.setsockopt(socket.SOL_SOCKET, attach_filter, struct.pack("HP", 1, ctypes.addressof(nothing)))
 
 
 def test_a_paused_process_does_not_count_its_pause_as_silence() -> None:

@@ -194,14 +194,18 @@ BACKGROUND_PING_SECONDS = 4.0  # The ping interval while only background calls a
 DEAD_PEER_SECONDS = 3.0
 MAX_PING_SECONDS = 16.0
 TIMER_SLACK_SECONDS = 0.005  # A timer may fire early, but by less than this.
-KERNEL_TIMEOUT_SECONDS = 5  # The kernel's timeout, which also works while this process is stalled.
+KERNEL_IDLE_SECONDS = 5  # After this long a silence, the kernel sends a probe each second.
+KERNEL_PROBES = 3
+# The kernel's timeout, which also works while this process is stalled. Linux ends the probing with it too, so it
+# must leave time for all probes. Otherwise one lost packet would close an idle stream.
+KERNEL_TIMEOUT_SECONDS = KERNEL_IDLE_SECONDS + KERNEL_PROBES
 # How long a server waits for a client whose process is stalled while its kernel is responsive.
 STALLED_CLIENT_SECONDS = 60.0
 
 # Linux has all of these socket options. On other systems, the missing ones are skipped.
 _KEEPALIVE_OPTIONS = (
-    ("TCP_KEEPIDLE", KERNEL_TIMEOUT_SECONDS),
-    ("TCP_KEEPCNT", 3),
+    ("TCP_KEEPIDLE", KERNEL_IDLE_SECONDS),
+    ("TCP_KEEPCNT", KERNEL_PROBES),
 )
 # Fields of Linux's `struct tcp_info`: unanswered probes, unacknowledged segments, and ms since the last ack.
 _TCP_INFO = struct.Struct("=3xB20xI28xI")
