@@ -79,6 +79,7 @@ class WriteIdentity(NamedTuple):
 
 
 NO_IDENTITY = WriteIdentity(NO_SESSION, 0)
+LONG_AGO_MS = 1  # A group never executes a write with this issue time, but returns a recorded reply to it.
 
 
 @dataclass(slots=True)

@@ -24,7 +24,7 @@ from shardkv.client.internal import ClerkInternals, SharingClerk
 from shardkv.client.watches.api import AsyncWatch, meter_watch
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
 from shardkv.gateway.errors import REJECTIONS, TEMPORARY, CallFailed, ErrorCode, IdentityReused
-from shardkv.gateway.executor import OPTIONS, Call, KeyOperation
+from shardkv.gateway.executor import LONG_AGO_MS, OPTIONS, Call, KeyOperation
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
 from shardkv.gateway.principal import PRINCIPAL
@@ -55,7 +55,6 @@ from shardkv.wire.util.read_meter import READ_METER
 SERVICE = kv_pb2.DESCRIPTOR.services_by_name["KV"]
 SERVICE_PATH = f"/{SERVICE.full_name}/"
 MIN_SECONDS = 0.001  # The service would take a remaining time of 0 for no deadline.
-LONG_AGO_MS = 1  # A group never executes a write with this issue time, but returns a recorded reply to it.
 KINDS_WITH_TTL_OR_CONDITION = (WITH_TTL, EXPIRE, IF_VERSION, CAS_OP)
 
 Handler = Callable[[Any, "ProxyCall"], Awaitable[Any]]  # Like a method of the service, it takes a request.

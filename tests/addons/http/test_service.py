@@ -8,9 +8,8 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed, ErrorCode
-from shardkv.gateway.executor import _Execution
+from shardkv.gateway.executor import LONG_AGO_MS, _Execution
 from shardkv.gateway.principal import PRINCIPAL, Principal
-from shardkv.gateway.proxy_service import LONG_AGO_MS
 from shardkv.gateway.transactions import Transaction
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.frames import Status
@@ -21,7 +20,7 @@ from shardkv.wire.util.read_meter import READ_METER
 from shardkv_addons.http.exchange import Exchange
 from shardkv_addons.resp import read_budget
 from tests.neighbours.ways import Grpc, Http, Redis, RedisFailure
-from tests.neighbours.world import FAR, make_world
+from tests.neighbours.world import FAR, TROUBLED, make_world
 from tests.sim import loop
 
 KEY = b"0/0key"
@@ -53,6 +52,27 @@ def keyed_call(http, method, request, idempotency_key):
 
 def replace(http, value, idempotency_key=None):
     return keyed_call(http, "replace_value", pb.PutIfRequest(key=KEY, value=value), idempotency_key)
+
+
+def add_in_batch(world, amounts, idempotency_key="a"):
+    operations = [{"incr": {"key": key, "by": amount}} for key, amount in amounts.items()]
+    return keyed_call(Http(world), "Batch", pb.BatchRequest(operations=operations), idempotency_key)
+
+
+def outcomes(batch_reply):
+    return [each.error.reason or each.incr.value for each in batch_reply.results]
+
+
+def unreachable(is_affected):
+    """Fail the executor's frames for which `is_affected(gid, is_lookup)` holds."""
+    exchange = _Execution._exchange
+
+    async def exchange_or_fail(execution, target, frame):
+        if is_affected(target.gid, execution._issued_ms == LONG_AGO_MS):
+            raise Unreachable("the group is down", was_sent=False)
+        return await exchange(execution, target, frame)
+
+    return mock.patch.object(_Execution, "_exchange", exchange_or_fail)
 
 
 def interfere(http, write, times):
@@ -120,14 +140,7 @@ async def test_requests_that_shared_a_key_below_level_14_keep_their_first_replie
         await keyed_call(http, "Incr", pb.IncrRequest(key=KEY, by=5), "a")
     assert await clerk.multi_get([KEY, KEY + b"2", FAR]) == {KEY: b"1111", KEY + b"2": b"w", FAR: b"1"}
 
-    exchange = _Execution._exchange
-
-    async def fail_lookups(execution, *arguments):
-        if execution._issued_ms == LONG_AGO_MS:
-            raise Unreachable("the group is down", was_sent=False)
-        return await exchange(execution, *arguments)
-
-    with mock.patch.object(_Execution, "_exchange", fail_lookups), pytest.raises(CallFailed) as raised:
+    with unreachable(lambda gid, is_lookup: is_lookup), pytest.raises(CallFailed) as raised:
         await keyed_call(http, "Incr", pb.IncrRequest(key=KEY, by=10), "a")
     assert raised.value.code is ErrorCode.UNKNOWN
 
@@ -135,8 +148,7 @@ async def test_requests_that_shared_a_key_below_level_14_keep_their_first_replie
 @simulated
 async def test_batches_that_shared_a_key_below_level_14_keep_their_first_results(world, http, clerk):
     def add(amount):
-        operations = [{"incr": {"key": key, "by": amount}} for key in (KEY, FAR)]
-        return keyed_call(Http(world), "Batch", pb.BatchRequest(operations=operations), "a")
+        return add_in_batch(world, {KEY: amount, FAR: amount})
 
     with mock.patch.object(ShardMachine, "_check_tag", return_value=Status.OK):  # Those levels ignore tags.
         first_replies = [await add(1), await add(10)]
@@ -144,6 +156,33 @@ async def test_batches_that_shared_a_key_below_level_14_keep_their_first_results
     new = await add(100)
     assert new.errors == 2 and all("another request has used" in each.error.message for each in new.results)
     assert await clerk.multi_get([KEY, FAR]) == {KEY: b"11", FAR: b"11"}
+
+
+@simulated
+async def test_a_partly_applied_batch_with_a_shared_key_calls_only_its_other_writes_refused(world, http, clerk):
+    first, second = {FAR: 1, KEY: 1}, {FAR: 10, KEY: 10}
+    with mock.patch.object(ShardMachine, "_check_tag", return_value=Status.OK):
+        await add_in_batch(world, first)
+        with unreachable(lambda gid, is_lookup: gid == 2), pytest.raises(CallFailed):
+            await add_in_batch(world, second)
+    await add_in_batch(world, first)
+    assert outcomes(await add_in_batch(world, second)) == ["refused", 11]
+    with unreachable(lambda gid, is_lookup: is_lookup and gid == 1), pytest.raises(CallFailed) as raised:
+        await add_in_batch(world, second)
+    assert raised.value.code is ErrorCode.UNKNOWN
+    assert await clerk.multi_get([KEY, FAR]) == {KEY: b"11", FAR: b"1"}
+
+
+@simulated
+async def test_a_partly_refused_batch_keeps_its_results_when_its_shards_merge(world, http, clerk):
+    await add_in_batch(world, {TROUBLED: 1})
+    reusing = {KEY: 10, TROUBLED: 10}
+    assert outcomes(await add_in_batch(world, reusing)) == [10, "refused"]
+    config = await world.config()
+    await world.merge(config.lookup(KEY).id, config.lookup(TROUBLED).id)
+    await world.settle()
+    assert outcomes(await add_in_batch(world, reusing)) == [10, "refused"]
+    assert await clerk.multi_get([KEY, TROUBLED]) == {KEY: b"10", TROUBLED: b"1"}
 
 
 @simulated
