@@ -269,13 +269,20 @@ def test_the_splits_that_give_each_group_a_shard_are_no_prepared_layout():
 # ---- Interruptions
 
 
+READS = ("ctl.query", "ctl.status", "kv.status", "kv.log")
+
+
 async def restore_until_call(world, calls):
-    """Run a restore that is killed at this call. Returns whether it had begun to write by then."""
+    """Run a restore that is killed after so many calls. Returns whether it had begun to write by then.
+
+    Reads are not counted, because a kill after one leaves the same state as a kill before it.
+    """
     killed, methods, call = asyncio.Event(), [], world._dialer.call
 
     async def counted_call(address, method, *arguments):
+        changes = sum(earlier not in READS for earlier in methods)
         methods.append(method)
-        if len(methods) > calls or method == "kv.restore_chunk":
+        if changes >= calls or method == "kv.restore_chunk":
             killed.set()
             await asyncio.Future()
         return await call(address, method, *arguments)

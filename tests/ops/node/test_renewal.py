@@ -50,7 +50,8 @@ class Cluster:
     """The three nodes and the archiver of docs/operations/deploy.md, and clients on the admin machine."""
 
     def __init__(self, hosts, directory, stack):
-        self.machines, self._stack, self.nodes = Machines(hosts, directory), stack, hosts.addresses[:3]
+        self.machines = Machines(hosts, directory, with_nursery=range(3))
+        self._stack, self.nodes = stack, hosts.addresses[:3]
         stack.callback(self.machines.close)
         self.home, self.clients, self._rounds = self.machines.homes[ADMIN], {}, 0
         certificates, install, init, schedule = blocks(r"\d\. ")
