@@ -53,7 +53,7 @@ def test_the_guide_leads_to_a_cluster_that_grows_shrinks_and_repairs_itself(tmp_
     add_machine, retire = blocks("Add and retire")
     exports = init[: init.index("shardkv init")]
     with Hosts(6, "10.0.0") as hosts, ExitStack() as stack:
-        machines, addresses = Machines(hosts, tmp_path), hosts.addresses
+        machines, addresses = Machines(hosts, tmp_path, with_nursery=range(5)), hosts.addresses
         stack.callback(machines.close)
 
         def admin(text):
