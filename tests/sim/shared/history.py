@@ -86,13 +86,21 @@ class History:
     @contextmanager
     def recording_changes(self) -> Iterator[None]:
         """Record what the replicas write. The checker does not trust it, but needs it to prune its search."""
-        write = ValueBatch.write
+        write, delete_run = ValueBatch.write, ValueBatch.delete_run
 
         def record(batch: ValueBatch, keys: Sequence[bytes], values: Sequence[bytes | None]) -> None:
-            write(batch, keys, values)
             first_version = batch.last_token - len(keys) + 1
             for offset, (key, value) in enumerate(zip(keys, values, strict=True)):
                 self.add_change(key, first_version + offset, value, world_time())
 
-        with mock.patch.object(ValueBatch, "write", record):
+        def recorded_write(batch: ValueBatch, keys: Sequence[bytes], values: Sequence[bytes | None]) -> None:
+            write(batch, keys, values)
+            record(batch, keys, values)
+
+        def recorded_delete_run(batch: ValueBatch, *arguments: object, **options: object) -> list[bytes]:
+            keys = delete_run(batch, *arguments, **options)
+            record(batch, keys, [None] * len(keys))
+            return keys
+
+        with mock.patch.multiple(ValueBatch, write=recorded_write, delete_run=recorded_delete_run):
             yield

@@ -226,7 +226,9 @@ class RedisDoor(Door):
             await self._run_commands([self._draw(("MGET", "MGET", "MGET", "EXISTS"), self.draws.wide_keys)])
 
     async def write_many(self) -> None:
-        await self._run_commands([self._draw(("MSET", "MSET", "DEL"), self.draws.wide_keys)])
+        command = self._draw(("MSET", "MSET", "DEL", "DEL"), self.draws.wide_keys)
+        is_in_multi = command.words[0] == "DEL" and self.rng.random() < 0.5
+        await (self._run_transaction if is_in_multi else self._run_commands)([command])
 
     async def _run_commands(self, commands: Sequence[Command], may_lose: bool = False) -> list[Call]:
         """redis.md: "A connection's commands take effect in the order in which they were sent"."""

@@ -218,7 +218,7 @@ def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
         history.recording_changes(),
         recording_early_proposals() as early_proposals,
         counting_shared_commands(history),
-        small_limits(seed),
+        small_limits(seed, level_of(seed)),
         older_release(level_of(seed)),
         simulated_time_of_day(),
     ):
