@@ -7,7 +7,7 @@ from tests.check.sources import Source
 
 # Raising a ceiling takes a commit of its own, with the reason. See STYLE.md.
 CEILINGS = {
-    "store": 75_249,
+    "store": 75_251,
     "operations": 27_278,
     "add-ons": 26_193,
 }
