@@ -340,8 +340,8 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         held = await holding.verify(world.clerk())
         if checks_versions:
             faults.counts += await versioning.verify(world.clerk())
-    # A distant follower that only gets a trickle falls ever further behind a loop of transactions.
-    lags = _trickles(world.settings) and is_distant
+    # A follower that only gets a trickle falls behind a loop of transactions if it is far or loses a message.
+    lags = _trickles(world.settings) and (is_distant or world.settings.network_faults.loss > 0)
     contended = await check_no_starvation(world.clerk(), world.clerk(), Random(seed), followers_lag=lags)
     if not _trickles(world.settings):  # Otherwise a waiter may be too slow to use its turn.
         faults.counts += await Round(world, Random(seed), b"queued lock", arrival_seconds=0.25).run()

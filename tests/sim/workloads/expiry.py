@@ -11,7 +11,14 @@ from math import inf
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, Unavailable
+from shardkv.client.errors import (
+    Busy,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    OutOfSpace,
+    SessionExpired,
+    Unavailable,
+)
 from tests.sim.loop import Host, world_time
 
 TTLS = (0.001, 0.05, 0.3, 1.0, 2.0, 3.0, 8.0)
@@ -77,7 +84,7 @@ class Expiring:
                 await self._one(clerk, key)
             except OutcomeUnknown, SessionExpired:
                 self._known[key] = ExpectedKey(is_sure=False)
-            except DeadlineExceeded, Unavailable, OutOfSpace:
+            except Busy, DeadlineExceeded, Unavailable, OutOfSpace:
                 pass  # The operation was certainly not executed.
             await asyncio.sleep(self._rng.uniform(0, 0.3) * self.pause_factor)
 

@@ -20,6 +20,7 @@ from math import inf
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import (
+    Busy,
     DeadlineExceeded,
     OutcomeUnknown,
     OutOfSpace,
@@ -131,7 +132,7 @@ class Spanning(Transacting):
             # If its appends exist in the end, it has committed, and so its reads count too.
             self.history.append(Appended(name, called, inf, Outcome.UNKNOWN, reads, appends))
             return False
-        except DeadlineExceeded, OutOfSpace, TransactionConflict, Unavailable:
+        except Busy, DeadlineExceeded, OutOfSpace, TransactionConflict, Unavailable:
             self.history.append(Appended(name, called, world_time(), Outcome.NOT_DONE, reads, appends))
             return False
         finally:

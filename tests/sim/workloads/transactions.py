@@ -13,6 +13,7 @@ from random import Random
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import (
+    Busy,
     ClerkClosed,
     DeadlineExceeded,
     OutcomeUnknown,
@@ -83,7 +84,7 @@ class Transacting:
             outcome = Outcome.UNKNOWN
         except ClerkClosed:
             return False
-        except DeadlineExceeded, Unavailable, OutOfSpace:
+        except Busy, DeadlineExceeded, Unavailable, OutOfSpace:
             outcome = Outcome.NOT_DONE
         except Changed:
             outcome = Outcome.NOT_DONE

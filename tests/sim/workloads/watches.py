@@ -12,7 +12,14 @@ from random import Random
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, Unavailable
+from shardkv.client.errors import (
+    Busy,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    OutOfSpace,
+    SessionExpired,
+    Unavailable,
+)
 from shardkv.client.watches.manager import Change, Reset
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import change_buffer
@@ -100,7 +107,7 @@ class Watching:
         while not self._stop:
             try:
                 await clerk.incr(self._rng.choice(keys))
-            except OutcomeUnknown, SessionExpired, DeadlineExceeded, Unavailable, OutOfSpace:
+            except OutcomeUnknown, SessionExpired, Busy, DeadlineExceeded, Unavailable, OutOfSpace:
                 pass  # If the increment took effect, the watchers will see it.
             await asyncio.sleep(self._rng.uniform(0, 0.3) * self.pause_factor)
 
