@@ -146,7 +146,8 @@ class CounterOverflow(ShardKVError, kind="CounterOverflow"):
 class Busy(ShardKVError, kind="Busy"):
     """Too many calls are outstanding, or the quota of the user or of the key's prefix is used up.
 
-    The operation had no effect. Retry it after `retry_after` seconds.
+    A group that is still starting can raise it too. The operation had no effect. Retry it after `retry_after`
+    seconds.
     """
 
     def __init__(self, text: str, retry_after: float = 0.0) -> None:

@@ -30,7 +30,8 @@ ERROR_KINDS: dict[str, tuple[list[int], str]] = {
     "Bug": ([1], "The command met an unexpected error, which you should report with `SHARDKV_TRACEBACK=1`."),
     "Busy": (
         [1],
-        "Too many calls are outstanding, or the quota of the user or of the key's prefix is used up.",
+        "Too many calls are outstanding, or the quota of the user or of the key's prefix is used up."
+        " A group that is still starting can cause it too.",
     ),
     "CallLost": ([1], "A request for a replica's data or log got no reply."),
     "CannotStart": (
