@@ -21,6 +21,7 @@ from typing import NamedTuple
 from unittest import mock
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.client.errors import Busy
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import commands
@@ -328,6 +329,7 @@ class Scenario:
 
     def _start_checked_callers(self) -> None:
         self.work.pause_factor = 30.0
+        self.work.rejections = (Busy,)  # This is the reply of a recovered group that has yet to open.
         self.work.start(self.clerk)
         self.work.start(self.world.clerk(CALL_SECONDS))
         self._grpc_caller = asyncio.create_task(self._call_grpc())

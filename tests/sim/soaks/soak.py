@@ -19,6 +19,7 @@ from random import Random
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.errors import Busy
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
@@ -56,7 +57,7 @@ from tests.sim.workloads.lone_clerks import start_lone_clerks
 from tests.sim.workloads.mixed import Workload
 from tests.sim.workloads.pipelines import Pipelines
 from tests.sim.workloads.spanning import Spanning
-from tests.sim.workloads.starvation import check_no_starvation
+from tests.sim.workloads.starvation import FOLLOWER_READS, READS, check_no_starvation
 from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.workloads.transactions import Transacting
 from tests.sim.workloads.versions import Versioning
@@ -254,6 +255,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     await world.start_all()
     await join_if_empty(world, 1, 2)
     work, pipelines, spanning = Workload(seed), Pipelines(seed), Spanning(seed)
+    work.rejections = (Busy,)  # This is the reply of a restarted leader that has yet to apply its level.
     faults = StrikingFaults(world, rng, sorted(spanning.keys + work.keys), HOLD_RATE)
     transacting, expiring, watching = Transacting(seed), Expiring(seed), Watching(seed)
     holders = ConnectedHolders(world)
@@ -340,9 +342,9 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         held = await holding.verify(world.clerk())
         if checks_versions:
             faults.counts += await versioning.verify(world.clerk())
-    # A follower that only gets a trickle falls behind a loop of transactions if it is far or loses a message.
-    lags = _trickles(world.settings) and (is_distant or world.settings.network_faults.loss > 0)
-    contended = await check_no_starvation(world.clerk(), world.clerk(), Random(seed), followers_lag=lags)
+    # A follower that only gets a trickle can fall behind a loop of transactions, until it needs a snapshot.
+    lagging = (READS if is_distant else FOLLOWER_READS) if _trickles(world.settings) else set()
+    contended = await check_no_starvation(world.clerk(), world.clerk(), Random(seed), lagging)
     if not _trickles(world.settings):  # Otherwise a waiter may be too slow to use its turn.
         faults.counts += await Round(world, Random(seed), b"queued lock", arrival_seconds=0.25).run()
     await world.decide_all(SETTLE_SECONDS)

@@ -9,7 +9,6 @@ from random import Random
 from shardkv.client import AsyncShardClerk
 from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import (
-    Busy,
     DeadlineExceeded,
     NotANumber,
     OutcomeUnknown,
@@ -43,6 +42,8 @@ class Workload:
         self.unknown = 0
         self.weights: Sequence[float] = ALL  # The weight of each of `KINDS`, for the callers that write.
         self.pause_factor = 1.0  # This factor scales the pauses between calls.
+        # Further errors that the scenario allows. They must mean that the operation was not executed.
+        self.rejections: tuple[type[ShardKVError], ...] = ()
         self._stop = False
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -129,7 +130,7 @@ class Workload:
             self.unknown += 1
             self.history.append(Operation(kind, key, argument, None, called))
             return
-        except Busy, DeadlineExceeded, Unavailable, OutOfSpace:
+        except (DeadlineExceeded, Unavailable, OutOfSpace, *self.rejections):
             return  # The operation was certainly not executed.
         self._record(kind, key, argument, result, called)
 

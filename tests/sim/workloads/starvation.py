@@ -1,7 +1,7 @@
 """A workload in which a loop of cross-group transactions locks keys that other clients need."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from random import Random
 
 from shardkv.client import AsyncShardClerk
@@ -38,6 +38,8 @@ BLOCKED_CALLS: dict[str, Call] = {
     "transaction in one group": lambda clerk: clerk.atomic().add(HIGH, 0).put(HIGH + b"/note", "x").commit(),
 }
 LEADER_CALLS = {"incr", "cas", "expire", "transaction in one group"}
+READS = BLOCKED_CALLS.keys() - LEADER_CALLS
+FOLLOWER_READS = {"get from any replica"}
 
 
 class TransactionLoop:
@@ -82,12 +84,12 @@ class TransactionLoop:
 
 
 async def check_no_starvation(
-    looping: AsyncShardClerk, other: AsyncShardClerk, rng: Random, followers_lag: bool = False
+    looping: AsyncShardClerk, other: AsyncShardClerk, rng: Random, lagging: Container[str] = ()
 ) -> int:
     """For the soak: a few random calls are served beside the loop. Returns their number.
 
-    The bound on commits is looser than `MAX_COMMITS`, because the clerk may be far away. A read at a
-    lagging follower waits for the log and not for a lock, so it only has to succeed while the loop runs.
+    The bound on commits is looser than `MAX_COMMITS`, because the clerk may be far away. The calls in
+    `lagging` may wait for a follower's log and not for a lock, so they only have to succeed beside the loop.
     """
     names = rng.sample(sorted(BLOCKED_CALLS), 3)
     for key in (LOW, HIGH):  # Find the leaders, and let the groups enable TTLs, before commits are counted.
@@ -95,8 +97,7 @@ async def check_no_starvation(
         await other.get(key)
     async with TransactionLoop(looping, tasks=2) as loop:
         for name in names:
-            may_lag = followers_lag and name not in LEADER_CALLS
-            await loop.commits_during(BLOCKED_CALLS[name](other), is_bounded=not may_lag)
+            await loop.commits_during(BLOCKED_CALLS[name](other), is_bounded=name not in lagging)
         await loop.wait_for_commits(1)
     await loop.check_counters(other)
     return len(names)
