@@ -179,7 +179,9 @@ class TaskQueues:
         self._is_closed = True
         self._outbox.close()
         prepared: list[Settlement | Start] = []
-        for tag, held in self._held.copy().items():
+        # This copy must outlive the closing of the queues. The clerk does not release a job that was dropped.
+        held_jobs = self._held.copy()
+        for tag, held in held_jobs.items():
             if held.record is not None and _may_start(held):
                 continue
             self._held.pop(tag, None)

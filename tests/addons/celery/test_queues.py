@@ -1,9 +1,11 @@
 """Task queues through kombu's interface: acknowledgements, the prefetch limit, ETAs, revocations and routes."""
 
+import gc
 import os
 import select
 import threading
 import time
+import weakref
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
@@ -68,6 +70,24 @@ def test_closing_releases_the_unacknowledged_tasks_without_counting_the_attempt(
         assert stats(app).waiting == 1
     message.ack()  # It comes too late, and has no effect.
     assert stats(app).waiting == 1
+
+
+def test_closing_holds_each_job_until_its_queue_has_released_it(app, monkeypatch):
+    """The clerk may look for dropped jobs at any time, and leaves those claimed until their TTL ends."""
+    send(app, 3)
+    jobs, were_alive, close = [], [], shardkv.Queue.close
+
+    def note_and_close(queue):
+        gc.collect()
+        were_alive.extend(job() is not None for job in jobs)
+        close(queue)
+
+    monkeypatch.setattr(shardkv.Queue, "close", note_and_close)
+    with app.connection() as connection:
+        receiver = Receiver(connection, "celery")
+        until(lambda: len(receiver.channel._tasks._held) == 3)
+        jobs += [weakref.ref(held.job) for held in receiver.channel._tasks._held.values()]
+    assert were_alive == [True] * 3 and stats(app).waiting == 3
 
 
 def test_a_cancelled_consumer_releases_what_it_has_not_received(app, connection):
