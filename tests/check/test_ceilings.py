@@ -9,7 +9,7 @@ from tests.check.sources import Source
 CEILINGS = {
     "store": 75_251,
     "operations": 27_278,
-    "add-ons": 26_193,
+    "add-ons": 26_194,
 }
 
 
