@@ -196,8 +196,8 @@ MAX_PING_SECONDS = 16.0
 TIMER_SLACK_SECONDS = 0.005  # A timer may fire early, but by less than this.
 KERNEL_IDLE_SECONDS = 5  # After this long a silence, the kernel sends a probe each second.
 KERNEL_PROBES = 3
-# The kernel's timeout, which also works while this process is stalled. Linux ends the probing with it too, so it
-# must leave time for all probes. Otherwise one lost packet would close an idle stream.
+# The kernel's timeout, which also works while this process is stalled. Linux ends the probing with it too, so
+# it must leave time for all probes. Otherwise one lost packet would close an idle stream.
 KERNEL_TIMEOUT_SECONDS = KERNEL_IDLE_SECONDS + KERNEL_PROBES
 # How long a server waits for a client whose process is stalled while its kernel is responsive.
 STALLED_CLIENT_SECONDS = 60.0
