@@ -186,6 +186,19 @@ async def test_a_partly_refused_batch_keeps_its_results_when_its_shards_merge(wo
 
 
 @simulated
+async def test_an_expired_session_fails_a_whole_batch_that_is_no_lookup(world, http, clerk):
+    identity = {"session": b"s" * 16, "seq": 1, "issued_ms": LONG_AGO_MS}
+    too_old = pb.BatchRequest(operations=[{"incr": {"key": KEY, "by": 1}}], identity=identity)
+    with pytest.raises(CallFailed) as raised:
+        await http.call("Batch", too_old)
+    assert raised.value.code is ErrorCode.SESSION_EXPIRED
+    forgotten_tag = mock.patch.object(ShardMachine, "_check_tag", return_value=Status.SESSION_EXPIRED)
+    with forgotten_tag, pytest.raises(CallFailed) as raised:
+        await add_in_batch(world, {KEY: 1})
+    assert raised.value.code is ErrorCode.SESSION_EXPIRED
+
+
+@simulated
 async def test_a_replacement_makes_64_attempts_and_never_creates_its_key(world, http, clerk):
     await clerk.put(KEY, b"v")
     assert all(reply.done for reply in await asyncio.gather(*(replace(http, b"v") for _ in range(30))))
