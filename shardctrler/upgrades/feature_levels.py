@@ -70,7 +70,8 @@ class LevelUpgrader:
     def check_min_level(self) -> None:
         """Raise Busy if this replica leads below the minimum level."""
         if self.is_below_min_level():
-            if not self._replica.is_current_leader():  # After a restart, its log may have the rise.
+            # After a restart, an entry that it has yet to apply may already have raised the level.
+            if not self._replica.is_current_leader():
                 raise Busy.after("the new leader must first commit and apply its log", RETRY_SECONDS)
             reason = f"the replicas must first rise from feature level {self._level()} to {self.min_level}"
             raise Busy.after("; ".join([reason, *self._obstacles]), RETRY_SECONDS)
