@@ -19,7 +19,6 @@ from random import Random
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.errors import Busy
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
@@ -255,7 +254,6 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     await world.start_all()
     await join_if_empty(world, 1, 2)
     work, pipelines, spanning = Workload(seed), Pipelines(seed), Spanning(seed)
-    work.rejections = (Busy,)  # This is the reply of a restarted leader that has yet to apply its level.
     faults = StrikingFaults(world, rng, sorted(spanning.keys + work.keys), HOLD_RATE)
     transacting, expiring, watching = Transacting(seed), Expiring(seed), Watching(seed)
     holders = ConnectedHolders(world)

@@ -20,6 +20,7 @@ from shardkv.client.errors import (
     Unavailable,
 )
 from tests.sim.loop import Host, world_time
+from tests.sim.workloads.refusals import raise_unexpected_busy
 
 TTLS = (0.001, 0.05, 0.3, 1.0, 2.0, 3.0, 8.0)
 FAST = 0.95  # TTLs are scaled by this, since a leader's clock may run faster than the world's.
@@ -84,8 +85,8 @@ class Expiring:
                 await self._one(clerk, key)
             except OutcomeUnknown, SessionExpired:
                 self._known[key] = ExpectedKey(is_sure=False)
-            except Busy, DeadlineExceeded, Unavailable, OutOfSpace:
-                pass  # The operation was certainly not executed.
+            except (Busy, DeadlineExceeded, Unavailable, OutOfSpace) as error:
+                raise_unexpected_busy(error)  # The operation was certainly not executed.
             await asyncio.sleep(self._rng.uniform(0, 0.3) * self.pause_factor)
 
     async def _one(self, clerk: AsyncShardClerk, key: bytes) -> None:

@@ -9,6 +9,7 @@ from random import Random
 from shardkv.client import AsyncShardClerk
 from shardkv.client.core.operations import Consistency
 from shardkv.client.errors import (
+    Busy,
     DeadlineExceeded,
     NotANumber,
     OutcomeUnknown,
@@ -19,6 +20,7 @@ from shardkv.client.errors import (
 )
 from tests.check.linearizability import NO_NUMBER, Operation, check
 from tests.sim.loop import Host, world_time
+from tests.sim.workloads.refusals import raise_unexpected_busy
 
 KINDS = ("get", "append", "put", "cas", "delete", "scan", "incr", "new", "erase", "count")
 ALL = (5, 6, 1, 2, 0.5, 0.5, 4, 0.5, 0.2, 0.5)
@@ -130,7 +132,10 @@ class Workload:
             self.unknown += 1
             self.history.append(Operation(kind, key, argument, None, called))
             return
-        except (DeadlineExceeded, Unavailable, OutOfSpace, *self.rejections):
+        except self.rejections:
+            return
+        except (Busy, DeadlineExceeded, Unavailable, OutOfSpace) as error:
+            raise_unexpected_busy(error)
             return  # The operation was certainly not executed.
         self._record(kind, key, argument, result, called)
 

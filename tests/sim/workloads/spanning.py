@@ -30,6 +30,7 @@ from shardkv.client.errors import (
 )
 from tests.check.serializability import Appended, Outcome
 from tests.sim.loop import Host, world_time
+from tests.sim.workloads.refusals import raise_unexpected_busy
 from tests.sim.workloads.transactions import Reads, Transacting
 
 LETTERS = (b"0", b"]")  # `Workload` has keys with these letters too.
@@ -132,7 +133,8 @@ class Spanning(Transacting):
             # If its appends exist in the end, it has committed, and so its reads count too.
             self.history.append(Appended(name, called, inf, Outcome.UNKNOWN, reads, appends))
             return False
-        except Busy, DeadlineExceeded, OutOfSpace, TransactionConflict, Unavailable:
+        except (Busy, DeadlineExceeded, OutOfSpace, TransactionConflict, Unavailable) as error:
+            raise_unexpected_busy(error)
             self.history.append(Appended(name, called, world_time(), Outcome.NOT_DONE, reads, appends))
             return False
         finally:

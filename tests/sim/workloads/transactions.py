@@ -23,6 +23,7 @@ from shardkv.client.errors import (
 )
 from tests.check.serializability import Appended, Outcome, check_appends
 from tests.sim.loop import Host, world_time
+from tests.sim.workloads.refusals import raise_unexpected_busy
 
 Reads = dict[bytes, bytes | None]
 
@@ -84,7 +85,8 @@ class Transacting:
             outcome = Outcome.UNKNOWN
         except ClerkClosed:
             return False
-        except Busy, DeadlineExceeded, Unavailable, OutOfSpace:
+        except (Busy, DeadlineExceeded, Unavailable, OutOfSpace) as error:
+            raise_unexpected_busy(error)
             outcome = Outcome.NOT_DONE
         except Changed:
             outcome = Outcome.NOT_DONE

@@ -25,6 +25,7 @@ from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import change_buffer
 from tests.sim.loop import Host
 from tests.sim.processes import Settings
+from tests.sim.workloads.refusals import raise_unexpected_busy
 from tests.sim.world import World
 
 MARK = b"/a-watch/"
@@ -107,8 +108,8 @@ class Watching:
         while not self._stop:
             try:
                 await clerk.incr(self._rng.choice(keys))
-            except OutcomeUnknown, SessionExpired, Busy, DeadlineExceeded, Unavailable, OutOfSpace:
-                pass  # If the increment took effect, the watchers will see it.
+            except (OutcomeUnknown, SessionExpired, Busy, DeadlineExceeded, Unavailable, OutOfSpace) as error:
+                raise_unexpected_busy(error)  # If the increment took effect, the watchers will see it.
             await asyncio.sleep(self._rng.uniform(0, 0.3) * self.pause_factor)
 
     async def _watch(self, clerk: AsyncShardClerk, watcher: Watcher) -> None:
