@@ -43,7 +43,9 @@ OURS = (
     [sys.executable, "-P", "-m", "shardkv.cli.main"],  # The last release starts its servers so. Delete in 0.20.
 )
 INTO = ["ip", "netns", "exec"]  # This and the name of a network namespace may precede a command.
-PADDING = 16 << 10  # The bytes reserved for a child's arguments, where `ps` and `Process.running` read them.
+# The bytes reserved for a child's arguments, where `ps` and `Process.running` read them. Longer commands start
+# as usual. Each unused byte appears as an empty argument, which slows down every search for servers.
+PADDING = 2 << 10
 # These variables are read when Python starts, so a forked child cannot change them.
 READ_AT_START = ("PYTHON", "LC_", "LANG", "LD_", "TZ", "GRPC_", "RUST_")
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE)
