@@ -4,7 +4,7 @@ on:
     branches: [main]
   pull_request:
 jobs:
-  linux: # Together, these jobs do what the CI script does without arguments, and two checks of a release.
+  linux: # Together, these jobs do what the CI script does without arguments, and three checks of a release.
     strategy:
       fail-fast: false
       matrix:

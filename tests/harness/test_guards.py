@@ -61,8 +61,9 @@ def test_the_jobs_of_the_workflow_add_up_to_the_ci_script_and_the_release_tier()
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     jobs = workflow["jobs"]["linux"]["strategy"]["matrix"]["targets"]
     script = (ROOT / ".ci/run").read_text()
-    targets = set(re.findall(r"(?m)^(?:in_idle_time )?make (?!prepare-)([\w-]+(?: \w+=\w+)*)", script))
-    assert {job.partition(" PART=")[0] for job in jobs} == targets | {"test-release", "versions-lowest"}
+    targets = set(re.findall(r"(?m)^(?:in_idle_time )?make ([\w-]+(?: \w+=\w+)*)", script))
+    release_checks = {"test-release", "versions-lowest", "versions-newest"}
+    assert {job.partition(" PART=")[0] for job in jobs} == targets | release_checks
     parts = [job.partition(" PART=")[2] for job in jobs if " PART=" in job]
     assert parts == [f"{number + 1}/{len(parts)}" for number in range(len(parts))]
 
