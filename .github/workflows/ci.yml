@@ -14,7 +14,8 @@ jobs:
           - test-slow PART=2/4
           - test-slow PART=3/4
           - test-slow PART=4/4
-          - test-release
+          - test-release PART=1/2
+          - test-release PART=2/2
           - sim-soak FIRST_SEED=10 SEEDS=2
           - versions-lowest
           - versions-newest

@@ -25,9 +25,9 @@ PATTERNS = (
     r"addons/celery/test_against_redis.py::test_no_task_fares_worse_than_on_redis\[(deploy|worker_is_paused)",
     r"majority/test_table.py::test_every_call_works_in_time\[local-no_controllers\]",
     r"compat/test_node_upgrade.py::test_a_(running_node_survives|cluster_below_the_minimum_level)",
-    r"neighbours/test_dead_group.py::test_no_healthy_call_fails_while_a_group_is_dead_for_a_minute",
     r"package/test_fixtures.py::test_each_test_of_an_application_is_isolated\[(0\.4|map|overriding)\]",
     # Long runs of rare procedures.
+    r"neighbours/test_dead_group.py::test_no_healthy_call_fails_while_a_group_is_dead_for_a_minute",
     r"ops/node/test_renewal.py::test_no_client_fails_or_restarts_during_a_renewal",
     r"ops/node/test_renumbering.py::test_three_machines_move_to_another_network",
     r"ops/node/test_real_machines.py::test_a_cluster_outlives_its_ip_addresses",

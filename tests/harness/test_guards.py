@@ -64,8 +64,9 @@ def test_the_jobs_of_the_workflow_add_up_to_the_ci_script_and_the_release_tier()
     targets = set(re.findall(r"(?m)^(?:in_idle_time )?make ([\w-]+(?: \w+=\w+)*)", script))
     release_checks = {"test-release", "versions-lowest", "versions-newest"}
     assert {job.partition(" PART=")[0] for job in jobs} == targets | release_checks
-    parts = [job.partition(" PART=")[2] for job in jobs if " PART=" in job]
-    assert parts == [f"{number + 1}/{len(parts)}" for number in range(len(parts))]
+    for target in "test-slow", "test-release":
+        parts = [job.partition(" PART=")[2] for job in jobs if job.startswith(target)]
+        assert parts == [f"{number + 1}/{len(parts)}" for number in range(len(parts))]
 
 
 # ---- Tiers
