@@ -31,6 +31,7 @@ HANG_STEP = 0.05  # A stalled sync checks this often whether the disk has recove
 @dataclass
 class DiskFaults:
     sync_seconds: tuple[float, float] = (0.0005, 0.002)
+    slowed_syncs: int = 0  # So many syncs that `slow` has struck are still running.
     extra_sync_seconds: float = 0.0  # Each sync takes this much longer.
     slow: float = 0.0  # The probability that a sync takes 50 times as long.
     hang: bool = False  # No sync returns while this is set.
@@ -231,11 +232,16 @@ class SimDirectory:
         """
         faults, rng = self._disk.faults, self._disk.rng
         delay = rng.uniform(*faults.sync_seconds)
-        if rng.random() < faults.slow:
+        is_slowed = rng.random() < faults.slow
+        if is_slowed:
             delay *= 50
         delay += faults.extra_sync_seconds
         in_virtual_time = isinstance(asyncio.get_running_loop(), VirtualLoop)
-        await asyncio.sleep(delay if in_virtual_time else 0)
+        faults.slowed_syncs += is_slowed
+        try:
+            await asyncio.sleep(delay if in_virtual_time else 0)
+        finally:
+            faults.slowed_syncs -= is_slowed
         while faults.hang and self._disk.generation == self._generation:
             await asyncio.sleep(HANG_STEP)
         await self._if_alive()

@@ -29,6 +29,7 @@ from shardkv.shardctrler.balance.modes import OFF, ON
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import shard_load as work_of_shards
+from shardkv.state.ownership import ShardDescriptor
 from shardkv.wire.sessions import DEFAULT_TTL_MS
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
@@ -228,26 +229,47 @@ def _enlarge_tiny_appends(core: Options) -> None:
 
 
 async def _finish_queued_moves(world: World) -> None:
-    """Wait until the cluster has settled. With small chunks, some move must end in every `SETTLE_SECONDS`.
+    """Wait until the cluster has settled. With small chunks, it must progress in every `SETTLE_SECONDS`.
 
-    The faults can queue dozens of moves, which follow one another. Each takes seconds in small chunks, which
-    users cannot configure.
+    The faults can queue dozens of moves, which follow one another, or leave a long journal. Each move takes
+    seconds or more in small chunks, which users cannot configure. So it is enough that one move ends, or that
+    the uncopied part of the journals halves.
     """
     has_small_chunks = world.settings.migration.chunk_items < MigrationOptions().chunk_items
     while True:
-        served_before = _served_epochs(world)
+        served_before, uncopied_before = _served_epochs(world), _uncopied_journal_items(world)
         try:
             return await world.settle(SETTLE_SECONDS)
         except AssertionError:
-            if not has_small_chunks or _served_epochs(world) <= served_before:
+            has_move_ended = not _served_epochs(world) <= served_before
+            has_caught_up = 0 < _uncopied_journal_items(world) < uncopied_before / 2
+            if not has_small_chunks or not (has_move_ended or has_caught_up):
                 raise
 
 
 def _served_epochs(world: World) -> set[tuple[int, int]]:
     """Each shard with the epochs in which the groups have last served it. A finished move adds a pair."""
+    return {(row.shard, row.served_epoch) for row in _descriptors(world)}
+
+
+def _uncopied_journal_items(world: World) -> int:
+    """How many items of the sources' journals the targets have yet to copy."""
+    written, copied = Counter[int](), Counter[int]()
+    for row in _descriptors(world):
+        written[row.shard] = max(written[row.shard], row.journal_length)
+        copied[row.shard] = max(copied[row.shard], row.cursor.position)
+    return (written - copied).total()
+
+
+def _descriptors(world: World) -> list[ShardDescriptor]:
     replicas = [process for process in world.processes.values() if process.gid and process.server]
-    rows = [row for replica in replicas for row in replica.server.machine.ownership.descriptors.values()]
-    return {(row.shard, row.served_epoch) for row in rows}
+    return [row for replica in replicas for row in replica.server.machine.ownership.descriptors.values()]
+
+
+async def _finish_slowed_syncs(world: World) -> None:
+    """A sync that two faults have slowed can outlast both by most of a minute, and hold up a compaction."""
+    while any(process.disk.faults.slowed_syncs for process in world.processes.values()):
+        await asyncio.sleep(0.1)
 
 
 async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome:
@@ -325,6 +347,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         if is_distant:
             _enlarge_tiny_appends(world.settings.core)
         faults.counts["members replaced one by one"] += await replace_everyone(world, rng)
+    await _finish_slowed_syncs(world)
     await _finish_queued_moves(world)
     async with asyncio.timeout(SETTLE_SECONDS):
         await snapshotting.stop()
