@@ -31,9 +31,9 @@ HANG_STEP = 0.05  # A stalled sync checks this often whether the disk has recove
 @dataclass
 class DiskFaults:
     sync_seconds: tuple[float, float] = (0.0005, 0.002)
-    slowed_syncs: int = 0  # So many syncs that `slow` has struck are still running.
     extra_sync_seconds: float = 0.0  # Each sync takes this much longer.
     slow: float = 0.0  # The probability that a sync takes 50 times as long.
+    slowed_syncs: int = 0  # The number of such syncs that are running now.
     hang: bool = False  # No sync returns while this is set.
     failing: bool = False  # Every write fails with EIO, perhaps after a part of it was done.
     full: bool = False  # Every write fails with ENOSPC.

@@ -242,8 +242,8 @@ async def _finish_queued_moves(world: World) -> None:
             return await world.settle(SETTLE_SECONDS)
         except AssertionError:
             has_move_ended = not _served_epochs(world) <= served_before
-            has_caught_up = 0 < _uncopied_journal_items(world) < uncopied_before / 2
-            if not has_small_chunks or not (has_move_ended or has_caught_up):
+            has_backlog_halved = 0 < _uncopied_journal_items(world) < uncopied_before / 2
+            if not has_small_chunks or not (has_move_ended or has_backlog_halved):
                 raise
 
 

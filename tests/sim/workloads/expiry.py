@@ -86,7 +86,8 @@ class Expiring:
             except OutcomeUnknown, SessionExpired:
                 self._known[key] = ExpectedKey(is_sure=False)
             except (Busy, DeadlineExceeded, Unavailable, OutOfSpace) as error:
-                raise_unexpected_busy(error)  # The operation was certainly not executed.
+                # The operation was certainly not executed.
+                raise_unexpected_busy(error)
             await asyncio.sleep(self._rng.uniform(0, 0.3) * self.pause_factor)
 
     async def _one(self, clerk: AsyncShardClerk, key: bytes) -> None:

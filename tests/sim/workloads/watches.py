@@ -109,7 +109,8 @@ class Watching:
             try:
                 await clerk.incr(self._rng.choice(keys))
             except (OutcomeUnknown, SessionExpired, Busy, DeadlineExceeded, Unavailable, OutOfSpace) as error:
-                raise_unexpected_busy(error)  # If the increment took effect, the watchers will see it.
+                # If the increment took effect, the watchers will see it.
+                raise_unexpected_busy(error)
             await asyncio.sleep(self._rng.uniform(0, 0.3) * self.pause_factor)
 
     async def _watch(self, clerk: AsyncShardClerk, watcher: Watcher) -> None:
